@@ -23,12 +23,11 @@ from p2pfl.script.links.peer_link import Link
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.own_loop import Loop
 from p2pfl.script.mistakes.end_check import check_last_join
-from p2pfl.script.mistakes.local_inputs import local_inputs
 from p2pfl.script.model.description import description_of
 from p2pfl.script.model.pretrained import pretrained_of
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples
-from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL, warn_of_data
+from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
@@ -193,10 +192,8 @@ def open_session(
         session.described = digests_of(description_of(weights, session.personal_keys, tokenizer))
     if pretrained := pretrained_of(weights.model, session.name_of_key, tokenizer):
         session.store_note(pretrained)
-    charter = session.terms.charter
-    if same is None and session.is_first_rank and (mistake := local_inputs(weights, charter, fitted_for(member))):
-        tell = warn if charter.privacy is None else warn_of_data
-        tell(mistake)
+    if same is None:
+        session.watch.look_at_inputs(fitted_for(member))
     return session
 
 

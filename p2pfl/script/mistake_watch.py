@@ -3,24 +3,24 @@
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.jobs.training.script.messages import Request, Train, TrainAnswer
 from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.links.opening import FOLDER
 from p2pfl.script.links.peer_link import Link, Terms
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.mistakes.end_check import EndCheck
+from p2pfl.script.mistakes.far_statistics import FarStatistics
 from p2pfl.script.mistakes.forgotten_best import forgotten_best
+from p2pfl.script.mistakes.local_inputs import local_inputs
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
 from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
 from p2pfl.script.mistakes.read_ahead import ReadAheadWatch
@@ -33,11 +33,13 @@ from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_R
 from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
+from p2pfl.script.privacy.rules import warn_of_data
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.warning import Mistake, some, warn
 
 if TYPE_CHECKING:
     from p2pfl.script.mistakes.stale_copy import StaleCopyWatch
+    from p2pfl.script.torch_weights import TorchWeights
 
 NEVER_CHANGED = Mistake(
     "array-not-averaged",
@@ -116,16 +118,62 @@ class MistakeWatch:
         self._stale: StaleCopyWatch | None = None
         self._read_ahead: ReadAheadWatch | None = None
         self._skip: SkipWatch | None = None
+        self._constants = ConstantWatch(weights)
+        # A trial measures what own statistics gain, and needs no guess.
+        self._far = FarStatistics() if is_first_rank and own_role() is None else None
+        self._jumps = None
+        self._keep = None
         self._copies = None
         self._outside = None
         if is_first_rank and is_torch_model(weights.model):
+            from p2pfl.script.mistakes.incomplete_keep import KeepWatch  # noqa: PLC0415 - imports torch
+            from p2pfl.script.mistakes.jump_watch import JumpWatch  # noqa: PLC0415 - imports torch
             from p2pfl.script.mistakes.kept_copy import CopyWatch  # noqa: PLC0415 - imports torch
             from p2pfl.script.mistakes.outside_model import OutsideWatch  # noqa: PLC0415 - imports torch
 
+            of_torch = cast("TorchWeights", weights)
+            self._jumps = JumpWatch(of_torch.tensors, weights.keep, of_torch.pulling_optimizer)
+            self._keep = KeepWatch(weights.model, weights.keep)
+            of_torch.on_stored = self._keep.note_stored
             self._outside = OutsideWatch(weights.model, weights.keep)
             self._copies = CopyWatch(weights.model, weights.keep, is_private=terms.charter.is_private_script)
             if mistake := self._copies.at_join():
                 self._warn(mistake)
+
+    def look_at_inputs(self, fitted: Sequence[Any]) -> None:
+        """Warn if the script has prepared a table with anything but the `fitted` objects."""
+        charter = self._terms.charter
+        if self._is_first_rank and (mistake := local_inputs(self._weights, charter, fitted)):
+            tell = warn if charter.privacy is None else warn_of_data
+            tell(mistake)
+
+    def look_for_best(self, restored: Sequence[Any], others: Iterable[Any]) -> None:
+        """Warn if a restarted trainer has a best value outside the `restored` objects, as in one of the `others`."""
+        if self._is_first_rank and (mistake := forgotten_best(restored, {}, others)):
+            warn(mistake)
+
+    def note_constants(self, keys: Iterable[str]) -> None:
+        """Note that these constants have got the job's values."""
+        self._constants.note_loaded(keys)
+
+    def read_constants(self) -> None:
+        """Note that a request has arrived, and that the user's code has not run since."""
+        self._constants.begin()
+
+    def verify_constants(self, *, in_full: bool) -> None:
+        """Raise `InvalidConfig` if the script has changed a constant. Each rank looks at its own shards."""
+        self._constants.verify()
+        if in_full:
+            self._constants.end()
+
+    def end_connection(self) -> None:
+        """Raise `InvalidConfig` if the script has changed a constant while it was connected."""
+        self._constants.end()
+
+    def note_statistics(self, average: Statistics, own: Statistics, initial_shares: Mapping[str, float]) -> None:
+        """Note the running statistics of batch norm, in a script that deploys the averaged ones."""
+        if self._far is not None and (mistake := self._far.mistake_in(average, own, initial_shares)):
+            warn(mistake)
 
     def begin_loop(self, terms: Terms, initial: Callable[[], Mapping[str, RawTensor]]) -> None:
         """Note that the script has connected, under these terms. `initial` returns the job's tensors by key."""
@@ -172,6 +220,10 @@ class MistakeWatch:
         if self._copies is not None and (mistake := self._copies.end_round(is_last=False)):
             self._warn(mistake)
 
+    def outer_step(self) -> AbstractContextManager[None]:
+        """Return the context in which the outer step moves the model."""
+        return nullcontext() if self._jumps is None else self._jumps.outer_step()
+
     def after_outer_step(self, request: Train, *, is_exact: bool) -> None:
         """Note that the model has moved to the round's start. It `is_exact` if the script had left it alone."""
         if self._copies is not None:
@@ -179,11 +231,16 @@ class MistakeWatch:
         if self.end_check is not None and is_exact:
             self.end_check.begin_round(request.round, is_global=bool(request.is_global))
 
-    def round(self) -> AbstractContextManager[None]:
-        """Return the context of a round's training."""
-        return (
-            nullcontext() if self._outside is None else self._outside.round(self._warn, has_trainer=self._has_trainer)
-        )
+    @contextmanager
+    def round(self, round: int) -> Iterator[None]:
+        """Watch a round's training."""
+        with ExitStack() as watches:
+            if self._keep is not None and self._jumps is not None and self._outside is not None:
+                watches.enter_context(self._keep.round())
+                watches.enter_context(self._jumps.round(round))
+                watches.enter_context(self._outside.round(self._warn, has_trainer=self._has_trainer))
+            with self._weights.watch_round(round):
+                yield
 
     @contextmanager
     def discarded_round(self, round: int) -> Iterator[None]:
@@ -264,8 +321,9 @@ class MistakeWatch:
         if self._resonance is not None and (mistake := self._resonance.end_round()):
             self._warn(mistake)
         self._progress.note_round(request.round, request.trained_from, answer.tensors, untrained)
-        # `Weights.watch_round` looks for the same fault during a round, and may have been first.
-        if self._progress.trains_alone and not self._weights.has_warned:
+        # The same fault may have shown during the round already, in a torch model's jump or in an unread pytree.
+        during = self._weights if isinstance(self._weights, ArrayWeights) else self._jumps
+        if self._progress.trains_alone and not (during is not None and during.has_warned):
             self._warn(TRAINS_ALONE.format(round=round_text(request.round)))
 
     def end_loop(self, link: Link, last_model: Mapping[str, RawTensor]) -> None:

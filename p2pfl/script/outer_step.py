@@ -56,5 +56,6 @@ class OuterStep:
             are_exact.append(self._weights.add_outer_step(*by_key))
 
         self._watch.before_outer_step()
-        self._link.load_start(request, move)
+        with self._watch.outer_step():
+            self._link.load_start(request, move)
         self._watch.after_outer_step(request, is_exact=all(are_exact))

@@ -19,12 +19,12 @@ from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
 from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Terms
 from p2pfl.script.links.tensor_keys import is_personal
-from p2pfl.script.mistakes.far_statistics import FarStatistics
+from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_role
 from p2pfl.script.sharing.evaluation import Evaluation
-from p2pfl.script.warning import show, warn
+from p2pfl.script.warning import show
 
 if TYPE_CHECKING:
     from p2pfl.script.model.norm_layers import NormLayers
@@ -55,7 +55,7 @@ class OwnStatistics:
 
     _training: TrainingTerms
 
-    def __init__(self, link: Link, weights: Weights, *, is_wanted: bool, is_first_rank: bool = True) -> None:
+    def __init__(self, link: Link, weights: Weights, *, is_wanted: bool, watch: MistakeWatch | None = None) -> None:
         self._link = link if isinstance(link, KeepsStatistics) else None
         self._weights = weights
         self.is_wanted = is_wanted
@@ -64,8 +64,7 @@ class OwnStatistics:
         self._sampled: dict[str, str] = {}
         """By name, the keys of small parameters. They tell models apart whose averaged statistics are equal."""
         self._has_told_trial = False
-        # A trial measures what own statistics gain, and needs no guess.
-        self._far = FarStatistics() if is_first_rank and not is_wanted and own_role() is None else None
+        self._watch = watch
 
     def follow(self, terms: Terms, key_of_name: Mapping[str, str]) -> None:
         """Work under these terms. Raises `InvalidConfig` if the script has asked for what they rule out."""
@@ -149,8 +148,8 @@ class OwnStatistics:
         parameters = {name: read[key] for name, key in self._sampled.items() if key in read and read[key].is_floating}
         own = self._link.own_statistics(average | parameters, rounds)
         self._layers.take_own(own)
-        if self._far is not None and (mistake := self._far.mistake_in(average, own, self._layers.initial_shares)):
-            warn(mistake)
+        if self._watch is not None and not self.is_wanted:
+            self._watch.note_statistics(average, own, self._layers.initial_shares)
 
     def _show(self) -> None:
         if self.is_wanted and self._layers is not None:

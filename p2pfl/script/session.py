@@ -35,7 +35,6 @@ from p2pfl.script.links.peer_link import KeepsNotes, Link, Resumable
 from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.mistake_watch import MistakeWatch
-from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.outer_step import OuterStep
@@ -96,7 +95,6 @@ class Session:
         self.described: Mapping[str, str] = {}
         self._code = code or {}
         self.loss: float | None = None
-        self._constants = ConstantWatch(weights)
         self._moments: ScriptMoments | None = None
         if is_torch_model(weights.model):
             from p2pfl.script.optimizers import moments  # noqa: PLC0415 - other frameworks need no torch
@@ -109,14 +107,15 @@ class Session:
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
         self.evaluation = Evaluation(weights, evaluate, self._ranks)
-        self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics, is_first_rank=self.is_first_rank)
         self._read_charter()
-        self._replaced = ReplacedBuffers()
-        if has_summed:
-            self._replaced.verify(self._read, link, self.terms)
         self.watch = MistakeWatch(
             weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
         )
+        self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics, watch=self.watch)
+        self._statistics.follow(self.terms, self._key_of_name)
+        self._replaced = ReplacedBuffers()
+        if has_summed:
+            self._replaced.verify(self._read, link, self.terms)
         self.outer_step = OuterStep(link, weights, self.watch)
 
     @property
@@ -234,13 +233,14 @@ class Session:
         while self._link.connect():
             verified = self.terms.base
             self._read_charter()  # The members may have signed a new version meanwhile.
+            self._statistics.follow(self.terms, self._key_of_name)
             if self.terms.base != verified:
                 self._verify_base()
-            self._constants.note_loaded(self._key_of_name[name] for name in self.terms.base)
+            self.watch.note_constants(self._key_of_name[name] for name in self.terms.base)
             self.watch.begin_loop(self.terms, self.initial_model)
             yield from self._answer_requests()
             self.disconnect()
-            self._constants.end()
+            self.watch.end_connection()
         self.is_global = True
         last_round, self._last_round = self._last_round, None
         if left_out := rounds_left_out(last_round, self.plan):
@@ -324,7 +324,7 @@ class Session:
         stage = "at the start"
         # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
         while (request := self._link.exchange(message, self._load)) is not None:
-            self._constants.begin()
+            self.watch.read_constants()
             for warning in request.warnings:
                 show(warning)
             if not isinstance(request, Train):
@@ -343,8 +343,7 @@ class Session:
                 self.evaluation.begin_round(request.round)
                 self._begin_steps(request)
                 self._apply_moments(request)
-                # `watch_round` warns if the script discards the average.
-                with self.weights.watch_round(request.round), self._statistics.round(request.round), self.watch.round():
+                with self.watch.round(request.round), self._statistics.round(request.round):
                     self.outer_step.expect(request, self._key_of_name)
                     yield request.round
                     self.outer_step.add()
@@ -403,7 +402,6 @@ class Session:
             from p2pfl.learning.dp_sgd.private_layers import verify_layers_for_sums  # noqa: PLC0415 - imports torch
 
             verify_layers_for_sums(self.weights.model, "p2pfl.join")
-        self._statistics.follow(self.terms, self._key_of_name)
 
     def _verify_base(self) -> None:
         verify_base(self.weights, self.terms, self._key_of_name, self._ranks)
@@ -447,7 +445,7 @@ class Session:
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
         self.weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
-        self._constants.note_loaded(self._key_of_name[name] for name in tensors.keys() & self._constant_names)
+        self.watch.note_constants(self._key_of_name[name] for name in tensors.keys() & self._constant_names)
 
     def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
         keys = {name: self._key_of_name[name] for name in names}
@@ -459,9 +457,8 @@ class Session:
         steps = self.batches.end_round() if self.private is None else self.private.end_round()
         if steps and self.private is None:
             self.position.note_batches(self.batches.places())
-        self._constants.verify()
-        if request.round == self.training.rounds - 1:  # After this answer, it would be too late to correct the script.
-            self._constants.end()
+        # After the last round's answer, it would be too late to correct the script.
+        self.watch.verify_constants(in_full=request.round == self.training.rounds - 1)
         names = [name for name in self._key_of_name if name not in self._constant_names]
         tensors = self._read(names)
         if self._moments is None or not request.moment_names:

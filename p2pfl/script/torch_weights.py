@@ -2,7 +2,7 @@
 
 import json
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -22,8 +22,6 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.subclasses import is_wrapper, plain_state
 from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
-from p2pfl.script.mistakes.incomplete_keep import KeepWatch
-from p2pfl.script.mistakes.jump_watch import JumpWatch
 from p2pfl.script.model import shards
 from p2pfl.script.model.modules import Modules, parts_of, plain_averages_in
 from p2pfl.script.model.quantization import size_observers, watching_ranges
@@ -54,6 +52,7 @@ class TorchWeights:
 
     Attributes:
         is_first_rank: False in the other ranks, which take part in each read but get no tensors.
+        on_stored: gets the states of the objects in `keep` whenever they are stored.
         private_loss: the loss of `federation.private`, whose state `evaluate=` must not change either.
 
     Raises:
@@ -90,8 +89,7 @@ class TorchWeights:
         for kind, each in zip(self._kinds(), self._storables, strict=True):
             _verify_storable(kind, each)
         self._held = HeldWeights(model, keep)
-        self._jump_watch = JumpWatch(self._state, keep, self._held.pulling_optimizer)
-        self._keep_watch = KeepWatch(model, keep)
+        self.on_stored: Callable[[Sequence[Any]], None] = lambda _: None
         self._shapes: dict[str, tuple[int, ...]] = {}
         self._has_begun = False
 
@@ -133,8 +131,7 @@ class TorchWeights:
         """See `Weights.add_outer_step`. Weights in the optimizers' states move along."""
         state = self._state_with(start)
         is_exact = True
-        jumps = self._jump_watch.outer_step() if self.is_first_rank else nullcontext()
-        with jumps, self._held.outer_step({state[key] for key in start}):
+        with self._held.outer_step({state[key] for key in start}):
             for key in start:
                 with torch.inference_mode() if state[key].is_inference() else torch.no_grad():
                     # Through `data`, torch counts no write, which would pass for a step of training.
@@ -167,18 +164,19 @@ class TorchWeights:
 
     @contextmanager
     def watch_round(self, round: int) -> Iterator[None]:
-        """Return a context that warns if the model loses the average, or if `keep` is incomplete."""
+        """Return a context that follows the optimizers that hold weights, and in the first round the observers."""
         self._has_begun = True
-        jumps = self._jump_watch.round(round) if self.is_first_rank else nullcontext()
-        keep = self._keep_watch.round() if self.is_first_rank else nullcontext()
         ranges = watching_ranges(self.model) if self.is_first_rank and not round else nullcontext()
-        with ranges, keep, jumps, self._held.round(warns=self.is_first_rank):
+        with ranges, self._held.round(warns=self.is_first_rank):
             yield
 
-    @property
-    def has_warned(self) -> bool:
-        """Whether `watch_round` has warned."""
-        return self._jump_watch.has_warned
+    def tensors(self) -> Mapping[str, Tensor]:
+        """Return the model's own tensors by key."""
+        return self._state()
+
+    def pulling_optimizer(self) -> str | None:
+        """See `HeldWeights.pulling_optimizer`."""
+        return self._held.pulling_optimizer()
 
     def marks(self, keys: Collection[str]) -> dict[str, Mark]:
         """Return the marks of this rank's shards of these tensors."""
@@ -210,7 +208,7 @@ class TorchWeights:
             return []
         model_state = self._state()
         states = shards.with_plain_shards(self._held.as_distances(list(map(state_of, self._storables)), model_state))
-        self._keep_watch.note_stored(states)
+        self.on_stored(states)
         groups = [groups_of(each, model_state) for each in self.keep]
         kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
         kept["names"] = [names_in(each, model_state) for each in self.keep]

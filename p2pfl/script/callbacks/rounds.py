@@ -17,7 +17,6 @@ from p2pfl.script.callbacks.states import CallbackStates, Kind
 from p2pfl.script.joined import kept_objects, open_session
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.steps import Steps
-from p2pfl.script.mistakes.forgotten_best import forgotten_best
 from p2pfl.script.model.modules import unfrozen
 from p2pfl.script.optimizers.held_weights import train_mode_of
 from p2pfl.script.optimizers.state import optimizers_of
@@ -136,10 +135,9 @@ class TrainerRounds:
         """Call `CallbackStates.restore`, and warn of a best value in other `callbacks` or anywhere in the script."""
         session = self._session
         self.states.restore(stateful, checkpoints)
-        if self.steps.done and not self.is_finished and session.is_first_rank:
+        if self.steps.done and not self.is_finished:
             restored = [*session.weights.keep, *stateful.values()]
-            if mistake := forgotten_best(restored, {}, [session.weights.model, *callbacks]):
-                warn(mistake)
+            session.watch.look_for_best(restored, [session.weights.model, *callbacks])
 
     def note_chosen(self, paths: Iterable[Path]) -> None:
         """See `EndReport.note_chosen`."""

@@ -92,11 +92,7 @@ class Weights(Protocol):
         """Yield the values of these tensors at every rank, one at a time."""
 
     def watch_round(self, round: int) -> AbstractContextManager[None]:
-        """Return a context for a round's training. It warns if the script discards the average that it was given."""
-
-    @property
-    def has_warned(self) -> bool:
-        """Whether `watch_round` has warned."""
+        """Return a context for a round's training."""
 
     def marks(self, keys: Collection[str]) -> dict[str, Mark]:
         """Return the marks of these tensors, or of this rank's shards, in a time that their sizes do not change."""
