@@ -6,7 +6,6 @@ batch has counted.
 
 import itertools
 import random
-
 from dataclasses import dataclass
 from functools import cache
 
