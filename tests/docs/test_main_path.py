@@ -89,8 +89,7 @@ def test_the_tables_of_the_readme_replace_no_file(tmp_path):
 
 
 def test_the_manual_shows_the_script_of_the_hospitals():
-    _, script = (ROOT / "examples/study/train.py").read_text().split("\n\n", 1)
-    assert f"# train.py\n{script}```" in text_of("hospitals.md")
+    assert (ROOT / "examples/study/train.py").read_text().endswith(script_of("hospitals.md"))
 
 
 def test_the_lines_for_dp_sgd_are_those_of_the_example():

@@ -6,6 +6,14 @@ deadline. Its weight goes to the peer itself. A peer that is far behind the fron
 `deadlines.training`, a round also waits for neighbors that still train or wait themselves (`NeighborWaits`).
 
 Memory is allocated only for one update of each neighbor in this round and in each of the next `LOOKAHEAD`.
+
+* Late neighbors get another chance after 2 late updates, then after 4, 8 and so on. Otherwise two peers that were
+  delayed by a third one could stay some rounds apart forever.
+* If more than one neighbor, or the only linked one, is more than two rounds ahead, the peer jumps to their round with
+  its own model. A restarted peer does the same from its last checkpoint. With `deadlines.training`, it also skips a
+  round that all linked neighbors have ended.
+* A peer keeps one update per neighbor for its own round and the next two. It refuses others, and vectors of the wrong
+  length, before it allocates memory. A vector with NaN, infinity or values above 1e30 costs the sender its link.
 """
 
 from collections import deque
