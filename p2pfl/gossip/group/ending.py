@@ -5,6 +5,9 @@ A goodbye could be a lie, so it needs evidence. Once a member has sent a proof, 
 - If all members average in one group, the member's own signed `Adopted` statement is enough.
 - With a committee, a proof is needed.
 - The protocol of the first release has no `Adopted`. There it is enough that the member is in the sum.
+
+A goodbye can arrive on a new link before that link is up at the receiver, which then forgets it. So the receiver may
+wait twice `deadlines.round` for a member that has left. On an overlay without masks, that can cost a round's deadline.
 """
 
 from collections import Counter

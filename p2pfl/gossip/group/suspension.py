@@ -6,6 +6,13 @@ A suspended member adds nothing to a sum, still adopts its average, and returns 
     Unready        the member has kept sessions from beginning
     Losses         chunks were lost because of the member (`round/blame/losses.py`)
     CommonCause    the member was in all sums that were *spoiled*: by a far average, or by false checksums
+
+What counts toward a standstill: with `training.patience` under masks, a far average is a failure, too, because the
+member that caused it may have to stay in the sums. It does not count if enough members for a sum have adopted the far
+average of the round before unclipped: then this peer's limit is only narrower than theirs.
+
+Far averages, and other failures that another suspension may mend, count half. Rounds that a peer misses, or that have
+too few members, leave its count as it is.
 """
 
 import math

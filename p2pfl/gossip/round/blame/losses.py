@@ -2,6 +2,9 @@
 
 Silence cannot be proven, and a bad link looks the same, so nobody is accused. Instead, a peer that has blamed a member
 twice does not acknowledge its uploads for a while, which keeps them out of the sum.
+
+After split votes, only those members take turns that can have caused all splits so far. An aggregator is not among them
+for lacking an upload that the others did not get either.
 """
 
 from collections.abc import Collection
