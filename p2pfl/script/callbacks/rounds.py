@@ -145,8 +145,8 @@ class TrainerRounds:
 
     def saving(self, path: Path, endangered: Collection[Path]) -> AbstractContextManager[None]:
         """See `CallbackStates.saving`."""
-        kind: Kind = "local" if not self.is_global else "result" if self.is_finished else "global"
-        return self.states.saving(path, kind, endangered)
+        kind: Kind = "result" if self.is_finished else "global"
+        return self.states.saving(path, kind if self.is_global else "local", endangered)
 
     def _note_epochs(self, steps_in_epoch: int | None) -> None:
         """Tell whole epochs to the peer, which evaluates at their ends, and to a trial, which advises a multiple."""
