@@ -162,7 +162,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = (options.folder or Path(name)).absolute()
         folder.mkdir(exist_ok=True)
-        figures = {}
+        figures: dict[str, dict[str, float]] = {}
         for size in (part for part in options.parts if part in SIZES):
             figures |= rounds(folder, size)
         targets = targets_of(figures)

@@ -105,7 +105,8 @@ def training_seconds(trial: StoredTrial, sites: Sequence[Site], rounds: range) -
     for member in trial.members:
         made = member.steps[rounds.start : rounds.stop] or member.steps or [0]  # A star's last steps can be left out.
         steps.append(statistics.fmean(each or 1 for each in made) + member.evaluation_steps)
-    return np.array(steps) * np.array([site.step_seconds for site in sites])
+    seconds: BySite = np.array(steps) * np.array([site.step_seconds for site in sites])
+    return seconds
 
 
 def _replay_alike(trial: StoredTrial, charter: Charter, sites: Sequence[Site], rounds: range) -> Replayed:

@@ -84,7 +84,7 @@ def open_trials(folders: Sequence[Path]) -> list[StoredTrial]:
     Raises:
         InvalidConfig: a folder has no finished trial, or one that cannot be replayed.
     """
-    found = {}
+    found: dict[Path, Path] = {}
     for folder in folders:
         if not (trials := trial_folders(folder)):
             raise InvalidConfig(
