@@ -45,7 +45,9 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
         job.dataset.verify_keys(reads_person=job.person is not None)
 
     notes = [*checked.notes]
-    warnings = [*continuation_warnings(file, job), *length_warnings(file, job), *checked.warnings]
+    # A warning stops a policy, so proposals with other rounds would measure a trainer's steps, and thus its dataset.
+    of_length = () if is_by_policy else length_warnings(file, job)
+    warnings = [*continuation_warnings(file, job), *of_length, *checked.warnings]
     if cost:
         warnings += missing_spending(file, job.dataset.name)
     is_noisy_study = RHO in cost  # Only these have a cost in zero-concentrated differential privacy.

@@ -19,7 +19,8 @@ from p2pfl.node.jobs.kind import OwnJob
 
 
 def length_in(job_folder: Path) -> Length | None:
-    return read_note(job_folder / RUN_FOLDER, Length) or read_note(job_folder, Length)
+    own, inherited = read_note(job_folder / RUN_FOLDER, Length), read_note(job_folder, Length)
+    return own.completed_by(inherited) if own else inherited
 
 
 def earlier_length(file: LedgerFile, job: OwnJob[Any], earlier: str | None) -> Length | None:

@@ -2,7 +2,7 @@
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
@@ -27,6 +27,10 @@ class Length:
 
     steps: PositiveInt | None
     loop: LoopKind
+
+    def completed_by(self, earlier: "Length | None") -> "Length":
+        """Return the earlier note if the script has stopped before it showed its loop again."""
+        return earlier if earlier and self == Length(earlier.steps, "unknown") else self
 
     def fits(self, rounds: int) -> bool:
         """Return False if the script is known to refuse a job with so many rounds."""
@@ -56,11 +60,14 @@ class Pretrained:
         files: the configuration and the tokenizer, packed as in `p2pfl.learning.starting_point`.
         weights: the name of the file with the tensors.
         names: for each tensor of that file, its name in the job's model.
+        base: for each tensor that an adapter's file may lack: its name in the job's model, and its dtype and hash
+            in the script's base. The file gets those that the job has with other values.
     """
 
     files: dict[str, str]
     weights: Literal["model.safetensors", "adapter_model.safetensors"]
     names: Annotated[dict[str, str], Field(min_length=1)]
+    base: dict[str, tuple[str, str, str]] = field(default_factory=dict)
 
 
 Note = Length | Pretrained
@@ -69,7 +76,11 @@ _FILES: dict[type, str] = {Length: "script-length.json", Pretrained: "pretrained
 
 
 def write_note(folder: Path, note: Note) -> None:
-    if read_note(folder, type(note)) != note:  # type: ignore[type-var]
+    """Replace the note of this kind, unless it says more of the same loop."""
+    earlier = read_note(folder, type(note))  # type: ignore[type-var]
+    if isinstance(note, Length) and isinstance(earlier, Length):
+        note = note.completed_by(earlier)
+    if earlier != note:
         write_atomic(folder / _FILES[type(note)], encoded(note), KEY_MODE)
 
 

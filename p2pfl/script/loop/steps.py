@@ -39,7 +39,7 @@ class Steps:
         self._last_timed = 0
         self.total = total
         self._loop: LoopKind = "unknown"
-        self.note_loop("steps" if session.plan.has_trainer or _obstacle_to_parts(session) else "unknown")
+        self.note_loop(_loop_at_join(session))
         self.parts = 1 if total is None else _parts_of_step(session, total)
         session.set_length(total, self.parts)
         if total is not None and (role := own_role()) is not None:
@@ -146,6 +146,12 @@ class Steps:
 
 def with_rounds(rounds: int) -> str:
     return f"run the trial or propose the job with --rounds {rounds}"
+
+
+def _loop_at_join(session: Session) -> LoopKind:
+    if session.terms.charter.is_private_script and not session.plan.has_trainer:
+        return "rounds"
+    return "steps" if session.plan.has_trainer or _obstacle_to_parts(session) else "unknown"
 
 
 def _parts_of_step(session: Session, total: int) -> int:

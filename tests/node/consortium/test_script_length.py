@@ -2,6 +2,7 @@
 
 import shlex
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -9,9 +10,13 @@ import torch
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium import retry_command
+from p2pfl.node.consortium.approval_check import check_for_approval
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import open_job, with_own_part
+from p2pfl.node.consortium.script_length import length_in
 from p2pfl.node.disk.script_notes import Length, read_note, write_note
 from p2pfl.script.callbacks.rounds import TrainerRounds
+from p2pfl.script.loop.steps import Steps
 from tests.node.consortium.sharing import finish, trial_in
 from tests.script.stand_in import StandIn
 
@@ -92,6 +97,35 @@ def test_other_rounds_of_a_later_job_get_a_warning(banks, tmp_path, way):
         banks.carry()
         (warning,) = warnings_of(banks["bank-b"].job(job.id).approve)[1]
         assert warning.endswith("ask bank-a to propose the job with --rounds 12")
+
+
+def test_a_policy_does_not_tell_the_proposer_which_rounds_fit(banks, tmp_path):
+    earlier = ended_job(banks, tmp_path, Length(137, "steps"), "done")
+    job, _ = warnings_of(banks["bank-a"].propose, continues=earlier, training={"rounds": 138})
+    banks.carry()
+    file = banks["bank-b"].file
+    own = with_own_part(file, open_job(file, file.find(job.id)), "loans", {})
+    for is_by_policy in (False, True):
+        warnings = check_for_approval(file, own, is_by_policy=is_by_policy).warnings
+        assert any("137" in each for each in warnings) != is_by_policy
+
+
+def test_a_script_that_stops_at_join_leaves_what_is_known_of_its_loop(tmp_path):
+    (run := tmp_path / "run").mkdir()
+    write_note(tmp_path, Length(137, "steps"))
+    write_note(run, Length(137, "unknown"))
+    assert length_in(tmp_path) == Length(137, "steps")
+    for note in (Length(5, "rounds"), Length(5, "unknown")):
+        write_note(run, note)
+    assert length_in(tmp_path) == Length(5, "rounds")
+
+
+def test_a_script_with_dp_sgd_is_advised_a_round_for_each_step():
+    notes = []
+    session = Mock(store_note=notes.append, **{"plan.has_trainer": False, "training.rounds": 40})
+    with pytest.raises(InvalidConfig, match="with DP-SGD"):
+        Steps(session, Mock(), 25)
+    assert notes[-1].rounds_near(40) == 25
 
 
 def test_a_trials_length_stays_with_the_proposer(banks, tmp_path):
