@@ -5,7 +5,11 @@ tokenizer in its metadata (`p2pfl.learning.starting_point`), so that it can be e
 script's model gets these files from the member's own script.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
@@ -14,11 +18,13 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.record import note
 from p2pfl.learning.starting_point import FILE, carried_by, write_files
 from p2pfl.learning.tasks.script import Tensors
+from p2pfl.learning.tensors.raw_torch import hash_of_tensor
 from p2pfl.learning.vector import save_model
 from p2pfl.models.own_statistics import has_judged_statistics, own_statistics_lines
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.frozen_base import base_in, base_text
 from p2pfl.node.disk.script_notes import Pretrained, read_note
+from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.jobs.training.round_log import ROUNDS_FILE
 from p2pfl.report.peer_run import PeerRun
@@ -137,14 +143,42 @@ def _save_as_script(folder: Path, trained: TrainedModel, pretrained: Pretrained)
     tensors = trained.model.state_dict()
     if missing := set(pretrained.names.values()) - tensors.keys():
         raise InvalidConfig(f"{folder}: from_pretrained needs {min(missing)}, which the job has by hash; {_TO_FILE}")
-    other = "adapter_config.json" if pretrained.weights == "model.safetensors" else "config.json"
+    names = dict(pretrained.names)
+    for key, (name, dtype, digest) in pretrained.base.items():  # `join` has replaced it, or others have trained it.
+        if name in tensors and hash_of_tensor(tensors[name].to(getattr(torch, dtype))) != digest:
+            names[key] = name
+    saved = Tensors()
+    saved._buffers.update({key: tensors[name] for key, name in names.items()})
+    files = pretrained.files
+    if f"{FILE}tokenizer_config.json" not in files:  # Only a trainer shows its tokenizer.
+        files = {key: value for key, value in carried_by(trained.task).items() if _is_of_tokenizer(key)} | files
+    _verify_free(folder, pretrained.weights, files)
+    _make_folder(folder)
+    try:
+        # An error must not leave the weights of one export with the configuration of another.
+        with TemporaryDirectory(prefix=".p2pfl-", dir=folder) as draft:
+            write_files(files, Path(draft))
+            metadata = metadata_of(trained) | {"format": "pt"}
+            save_model(Path(draft, pretrained.weights), saved, metadata, every_name=True)
+            for file in list(Path(draft).iterdir()):
+                file.replace(folder / file.name)
+    except OSError as error:
+        raise InvalidConfig(f"cannot write into {folder}: {error.strerror}; name another folder") from error
+
+
+def _is_of_tokenizer(key: str) -> bool:
+    return key.removeprefix(FILE) not in ("config.json", "adapter_config.json", "generation_config.json")
+
+
+def _verify_free(folder: Path, weights: str, files: Mapping[str, str]) -> None:
+    """Refuse a folder with another kind of model, or whose files no export has written, such as that of the base."""
+    other = "adapter_config.json" if weights == "model.safetensors" else "config.json"
     if (folder / other).exists():
         raise InvalidConfig(f"{folder}: has {other}, so from_pretrained would mix two models; name another folder")
-    _make_folder(folder)
-    write_files(pretrained.files, folder)
-    saved = Tensors()
-    saved._buffers.update({name: tensors[source] for name, source in pretrained.names.items()})
-    save_model(folder / pretrained.weights, saved, metadata_of(trained) | {"format": "pt"}, every_name=True)
+    names = [weights, *(key.removeprefix(FILE) for key in files if key.startswith(FILE))]
+    taken = [name for name in names if (folder / name).exists()]
+    if taken and "charter" not in metadata_in(folder / weights):
+        raise InvalidConfig(f"{folder}: has {taken[0]}, which is not from an export; name another folder")
 
 
 def _save_pretrained(folder: Path, trained: TrainedModel) -> None:

@@ -190,7 +190,7 @@ def open_session(
     lifetime.contexts.enter_context(session)
     if same is None or same:
         session.described = digests_of(description_of(weights, session.personal_keys, tokenizer))
-    if pretrained := pretrained_of(weights.model, session.name_of_key, tokenizer):
+    if pretrained := pretrained_of(weights.model, session.name_of_key, tokenizer, session.terms.base):
         session.store_note(pretrained)
     if same is None:
         session.watch.look_at_inputs(fitted_for(member))

@@ -1,8 +1,10 @@
 """`export` writes a folder from which `from_pretrained` loads the model that the script has."""
 
+import filecmp
 import json
 import os
 import re
+import shutil
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,7 +19,8 @@ from safetensors.torch import load_file
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tasks.script import Tensors
 from p2pfl.models import training_export
-from p2pfl.node.disk.script_notes import decoded, encoded, write_note
+from p2pfl.node.disk.script_notes import Pretrained, decoded, encoded, read_note, write_note
+from p2pfl.script.links import peer_link
 from p2pfl.script.model.pretrained import pretrained_of
 from tests.docs.handbook import blocks_of
 from tests.environments import python_with
@@ -42,16 +45,17 @@ def note_of(model):
 @pytest.fixture
 def export(tmp_path, monkeypatch):
     """Note a model as `join` does, train it, and export its tensors without those in `hashed`."""
-    monkeypatch.setattr(training_export, "metadata_of", lambda _: {})
+    monkeypatch.setattr(training_export, "metadata_of", lambda _: {"charter": "00"})
 
-    def run(model, hashed=""):
-        write_note(tmp_path, decoded(encoded(note_of(model))))
+    def run(model, hashed="", note=None, start=None):
+        write_note(tmp_path, decoded(encoded(note or note_of(model))))
         for parameter in model.eval().parameters():
             parameter.data += parameter.requires_grad * torch.randn_like(parameter)
         tensors = Tensors()
         tensors._buffers.update({f"job.{key}": each for key, each in model.state_dict().items() if key != hashed})
         peer = SimpleNamespace(home=SimpleNamespace(run_path=tmp_path))
-        training_export.save_for_torch(tmp_path / "exported", SimpleNamespace(peer=peer, model=tensors))
+        task = SimpleNamespace(starts_from=start)
+        training_export.save_for_torch(tmp_path / "exported", SimpleNamespace(peer=peer, model=tensors, task=task))
         return tmp_path / "exported"
 
     return run
@@ -88,6 +92,77 @@ def test_adapters_with_a_new_head_new_tokens_and_an_unfrozen_layer(base, export)
     model.transformer.ln_f.requires_grad_(True)
     loaded = peft.PeftModel.from_pretrained(build(), export(model))
     assert loaded(TOKENS + 8).logits.equal(model(TOKENS + 8).logits)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_adapters_come_with_what_the_job_has_changed_in_the_base(base, export, dtype):
+    note = note_of(lora(CAUSAL.from_pretrained(base, dtype=dtype)))
+    model = lora(CAUSAL.from_pretrained(base))
+    model.transformer.h[0].attn.c_attn.base_layer.weight.data[0] += 1
+    folder = export(model, note=note)
+    assert peft.PeftModel.from_pretrained(CAUSAL.from_pretrained(base), folder)(TOKENS).logits.equal(
+        model(TOKENS).logits
+    )
+    assert len(load_file(folder / "adapter_model.safetensors")) == 3
+
+
+def test_adapters_come_with_a_frozen_pooler_that_the_base_lacks(tmp_path, export):
+    config = transformers.BertConfig(vocab_size=12, hidden_size=8, num_hidden_layers=1, num_attention_heads=1)
+    transformers.BertForMaskedLM(config).save_pretrained(tmp_path / "base")
+    model = peft.get_peft_model(CLASSIFIER.from_pretrained(tmp_path / "base"), peft.LoraConfig(task_type="SEQ_CLS"))
+    loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(export(model))
+    assert loaded(TOKENS).logits.equal(model(TOKENS).logits)
+
+
+def test_adapters_come_with_a_base_that_their_initialization_has_changed_at_random(base, export):
+    model = lora(CAUSAL.from_pretrained(base), task_type="CAUSAL_LM", init_lora_weights="pissa_niter_0")
+    assert peft.AutoPeftModelForCausalLM.from_pretrained(export(model))(TOKENS).logits.equal(model(TOKENS).logits)
+
+
+def test_a_job_may_have_a_tied_tensor_under_its_second_name(base, export):
+    model = CAUSAL.from_pretrained(base)
+    note = pretrained_of(model, {key: f"job.{key}" for key in model.state_dict() if "wte" not in key}, None)
+    assert CAUSAL.from_pretrained(export(model, note=note))(TOKENS).logits.equal(model(TOKENS).logits)
+
+
+def test_a_model_with_other_layers_than_its_configuration_gets_no_folder(base):
+    replaced, biased, attached = (CLASSIFIER.from_pretrained(base) for _ in range(3))
+    replaced.score = torch.nn.Sequential(torch.nn.Dropout(), replaced.score)
+    biased.score = torch.nn.Linear(8, 2)
+    attached.head_of_loss = torch.nn.Linear(8, 2)
+    random_state = torch.get_rng_state()
+    assert [bool(note_of(each)) for each in (replaced, biased, attached)] == [False, False, True]
+    assert torch.get_rng_state().equal(random_state)
+
+
+def test_an_export_replaces_only_an_export(base, export, tmp_path):
+    model = CAUSAL.from_pretrained(base)
+    export(model)
+    folder = export(model)
+    assert CAUSAL.from_pretrained(folder)(TOKENS).logits.equal(model(TOKENS).logits)
+    shutil.copytree(base, folder, dirs_exist_ok=True)
+    with pytest.raises(InvalidConfig, match="is not from an export"):
+        export(model)
+    assert filecmp.cmp(folder / "model.safetensors", tmp_path / "base/model.safetensors", shallow=False)
+
+
+def test_an_own_loop_gets_the_tokenizer_of_the_start_folder(base, export):
+    Path(base, "tokenizer_config.json").write_text("{}")
+    model = CAUSAL.from_pretrained(base, activation_function="relu")
+    folder = export(model, start=base)
+    assert (folder / "tokenizer_config.json").read_text() == "{}"
+    assert CAUSAL.from_pretrained(folder)(TOKENS).logits.equal(model(TOKENS).logits)
+
+
+def test_a_script_that_joins_after_the_end_leaves_the_configuration(base, tmp_path, monkeypatch):
+    monkeypatch.setattr(peer_link, "record_with", lambda _: None)
+    link = peer_link.PeerLink(SimpleNamespace(home=lambda: SimpleNamespace(run_path=tmp_path)))
+    refused, trained, late = (note_of(lora(CAUSAL.from_pretrained(base), lora_alpha=each)) for each in (1, 2, 3))
+    link.store_note(refused)
+    link.store_note(trained)
+    link.note_end()
+    link.store_note(late)
+    assert read_note(tmp_path, Pretrained) == trained
 
 
 def test_a_model_that_would_load_wrongly_gets_no_folder(base):

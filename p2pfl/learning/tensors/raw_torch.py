@@ -1,6 +1,7 @@
 """Turns torch's tensors into a `RawTensor` and back, without a copy where that is possible."""
 
 import torch
+from blake3 import blake3
 from torch import Tensor
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -14,6 +15,11 @@ def raw_of(tensor: Tensor) -> RawTensor:
     if flat.numel() <= 1:
         flat = flat.clone(memory_format=torch.contiguous_format)
     return RawTensor(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape), flat.view(torch.uint8).numpy())
+
+
+def hash_of_tensor(tensor: Tensor) -> str:
+    """Return the BLAKE3 of a tensor's bytes."""
+    return blake3(raw_of(tensor).data.data).hexdigest()
 
 
 def tensor_of(raw: RawTensor) -> Tensor:

@@ -23,7 +23,7 @@ from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
-from p2pfl.node.disk.script_notes import Note, write_note
+from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, read_text
@@ -366,7 +366,10 @@ class PeerLink:
 
     def store_note(self, note: Note) -> None:
         """See `KeepsNotes.store_note`."""
-        write_note(self._run, note)
+        # Nobody compares a script that joins after the end, so its configuration may be that of another model.
+        is_late = isinstance(note, Pretrained) and read_stage(self._run) is Stage.ENDED
+        if not (is_late and read_note(self._run, Pretrained)):
+            write_note(self._run, note)
 
     def store_statistics(self, own: Statistics, rounds: int) -> None:
         """See `KeepsStatistics.store_statistics`."""

@@ -5,7 +5,7 @@ configuration.
 """
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,18 +15,25 @@ from p2pfl.learning.starting_point import carried_in
 from p2pfl.node.disk.script_notes import Pretrained
 from p2pfl.script.model.leaves import is_instance, is_torch_model
 
+_REPEATABLE = (True, False, "gaussian", "orthogonal", "eva", "pissa", "olora")
+"""The values of `init_lora_weights` that leave the base alone, or change it in the same way at each load."""
 
-def pretrained_of(model: Any, name_of_key: Mapping[str, str], tokenizer: Any) -> Pretrained | None:
+
+def pretrained_of(
+    model: Any, name_of_key: Mapping[str, str], tokenizer: Any, hashed: Collection[str] = ()
+) -> Pretrained | None:
     """Return None for another model, or one whose saved tensors are not its own, as under prompt tuning.
 
     Args:
         model: the script's model.
         name_of_key: for each key of its `state_dict`, the name in the job's model.
         tokenizer: a trainer's tokenizer or processor, if it has one.
+        hashed: the names of the tensors that the job has by hash.
     """
     if not is_torch_model(model):
         return None
     from p2pfl.learning.loading.weights import unwrapped  # noqa: PLC0415 - imports torch
+    from p2pfl.learning.tensors.raw_torch import hash_of_tensor  # noqa: PLC0415
 
     model = unwrapped(model)
     is_peft = is_instance(model, "peft.peft_model", "PeftModel")
@@ -34,13 +41,32 @@ def pretrained_of(model: Any, name_of_key: Mapping[str, str], tokenizer: Any) ->
         return None
     # These libraries refuse much that can still be trained, such as a contradictory configuration of generation.
     with suppress(Exception), TemporaryDirectory(prefix="p2pfl-") as folder:
+        state = model.state_dict(keep_vars=True)
+        name_of_tensor = {id(state[key]): name for key, name in name_of_key.items()}  # A job may lack a tied key.
+        name_of_key = {key: name_of_key.get(key) or name_of_tensor[id(each)] for key, each in state.items()}
         keys = (_save_adapter if is_peft else _save_transformer)(model, list(name_of_key), folder)
         if hasattr(tokenizer, "save_pretrained"):
             tokenizer.save_pretrained(folder)
         names = {saved: name_of_key[key] for saved, key in keys.items()}
         files = carried_in(Path(folder))
-        return Pretrained(files, "adapter_model.safetensors" if is_peft else "model.safetensors", names)
+        if not is_peft:
+            return Pretrained(files, "model.safetensors", names)
+        taken = set(keys.values())
+        base = {
+            key: (name, str(state[key].dtype).removeprefix("torch."), hash_of_tensor(state[key]))
+            for key, name in name_of_key.items()
+            if key not in taken and name not in hashed and _is_plain_weight(key, state[key])
+        }
+        return Pretrained(files, "adapter_model.safetensors", names, base)
     return None
+
+
+def _is_plain_weight(key: str, tensor: Any) -> bool:
+    """Return whether a tensor is in use, and neither quantized nor sharded."""
+    import torch  # noqa: PLC0415 - other frameworks need no torch
+
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and not tensor.is_meta
+    return is_plain and tensor.is_floating_point() and ".original_module." not in key
 
 
 def _is_plain_transformer(model: Any) -> bool:
@@ -54,6 +80,7 @@ def _is_plain_transformer(model: Any) -> bool:
 
 def _save_transformer(model: Any, keys: list[str], folder: str) -> dict[str, str]:
     """Write the configuration, and return the key of each tensor to save, by its saved name."""
+    _verify_layers(model, keys)
     config = copy.deepcopy(model.config)
     config.architectures = [type(model).__name__.removeprefix("FSDP")]
     config.dtype = str(model.dtype).removeprefix("torch.")
@@ -64,6 +91,19 @@ def _save_transformer(model: Any, keys: list[str], folder: str) -> dict[str, str
     tied = getattr(model, "all_tied_weights_keys", None) or {}
     copies = {key for key, source in tied.items() if key in parameters and parameters[key] is parameters.get(source)}
     return {key: key for key in keys if key not in copies}
+
+
+def _verify_layers(model: Any, keys: list[str]) -> None:
+    """Raise if the script has replaced or removed layers, which `from_pretrained` would fill with random weights."""
+    import torch  # noqa: PLC0415 - other frameworks need no torch
+
+    kind = next(each for each in type(model).__mro__ if not each.__name__.startswith("FSDP"))
+    with torch.random.fork_rng(devices=[]), torch.device("meta"):
+        built = kind(copy.deepcopy(model.config))
+    expected = built.state_dict().keys()
+    children = dict(built.named_children())  # A further one, such as the classifier of a loss, does no harm.
+    if {key for key in keys if key in expected or key.partition(".")[0] in children} != expected:
+        raise ValueError("the configuration describes other layers")
 
 
 def _save_adapter(model: Any, keys: list[str], folder: str) -> dict[str, str]:
@@ -84,10 +124,19 @@ def _save_adapter(model: Any, keys: list[str], folder: str) -> dict[str, str]:
     )
     chosen = {name: key_of[id(each)] for name, each in saved.items()}
     # PEFT does not save what a script trains beside the adapters, but it loads that.
-    trained = {key for key, each in model.named_parameters() if each.requires_grad}
-    others = (key for key in keys if key in trained or key.endswith(("running_mean", "running_var")))
+    needed = {key for key, each in model.named_parameters() if each.requires_grad} | _drawn_at_random(model)
+    if getattr(config, "init_lora_weights", True) not in _REPEATABLE:
+        needed.update(key for key in keys if key.endswith(".base_layer.weight"))
+    others = (key for key in keys if key in needed or key.endswith(("running_mean", "running_var")))
     taken = set(chosen.values())
     return chosen | {key: key for key in others if key not in taken and ".original_module." not in key}
+
+
+def _drawn_at_random(model: Any) -> set[str]:
+    """Return the keys that the base's checkpoint lacks, as for a pooler. Transformers 5 marks what it has loaded."""
+    parameters = {key: each for key, each in model.named_parameters() if _is_plain_weight(key, each)}
+    unmarked = {key for key, each in parameters.items() if not getattr(each, "_is_hf_initialized", False)}
+    return set() if len(unmarked) == len(parameters) else unmarked
 
 
 def _is_resized(model: Any, base: str | None) -> bool:
