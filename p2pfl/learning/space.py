@@ -167,12 +167,13 @@ class Space:
         for view in self.views(flat):
             rows = view[peers].reshape(count, -1)
             sum_of_differences = torch.zeros(rows.shape[1], dtype=torch.float64, device=flat.device)
-            for part in torch.split(rows, max(CACHED_ROWS, CACHED_VALUES // max(1, rows.shape[1]))):
-                differences = part - rows[0]
+            at_a_time = max(CACHED_ROWS, CACHED_VALUES // max(1, rows.shape[1]))
+            for start in range(0, count, at_a_time):
+                differences = rows[start : start + at_a_time] - rows[0]
                 sum_of_differences += differences.sum(0)
                 # Sum row by row first: the order of a single sum would depend on the number of threads.
                 total += float(torch.linalg.vecdot(differences, differences).sum(dtype=torch.float64))
-            total -= float(sum_of_differences.square().sum()) / count
+            total -= float(sum_of_differences.square_().sum()) / count
         return 0.0 if total < 0 else total / count  # Rounding can make it negative; nan stays nan.
 
     def parts(self, size: int = ROWS) -> Iterator[tuple[int, int]]:

@@ -56,7 +56,8 @@ class _Links(NamedTuple):
     """Who needs whose vector in one exchange.
 
     Attributes:
-        senders: the peers whose vectors each peer needs, [n, k]; padded with n, which is nobody.
+        senders: the peers whose vectors each peer needs, [k, n], since numpy reduces short rows slowly; padded with n,
+            which is nobody.
         sent: to how many peers each peer sends, [n].
         received: from how many it receives, [n].
     """
@@ -71,11 +72,11 @@ class _Links(NamedTuple):
         is_from_other = (rows.weights != 0) & (rows.indices != np.arange(n)[:, None])  # [n, k]
         senders = np.where(is_from_other, rows.indices, n)
         sent = np.bincount(senders.ravel(), minlength=n + 1)[:n]
-        return cls(senders, sent.astype(float), is_from_other.sum(1).astype(float))
+        return cls(senders.T.copy(), sent.astype(float), is_from_other.sum(1).astype(float))
 
     def latest(self, times: Floats) -> Floats:
         """Return for each peer the latest of its senders' times, [n]; 0 if it has none."""
-        latest: Floats = np.append(times, 0.0)[self.senders].max(1)
+        latest: Floats = np.append(times, 0.0)[self.senders].max(0)
         return latest
 
 
@@ -196,7 +197,7 @@ class Bill:
         seconds_each = (size + HEADER) / self._cost.bandwidth
         ready = self._clocks
         self._sent_at = np.maximum(self._sent_at, ready) + links.sent * seconds_each
-        earliest = np.append(ready, np.inf)[links.senders].min(1)
+        earliest = np.append(ready, np.inf)[links.senders].min(0)
         arrived = np.maximum(links.latest(self._sent_at), earliest + links.received * seconds_each)
         self._clocks = np.where(links.received > 0, np.maximum(ready, arrived + self._cost.latency), ready)
         self.bytes += float(links.sent.mean()) * (size + HEADER)
