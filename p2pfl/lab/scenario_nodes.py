@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.sampling import Indices, derived
+from p2pfl.lab.settings.given_graph import node_name
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_graph import node_names
 from p2pfl.learning.task import Data
@@ -43,7 +44,7 @@ def at_their_nodes(scenario: Scenario, data: Data, parts: list[Indices], seed: i
         InvalidConfig: the owners seem meant as the sites, but their names differ.
     """
     owners = np.asarray(data.owners)
-    by_name = {str(owners[part[0]]): part for part in parts}
+    by_name = {node_name(owners[part[0]]): part for part in parts}
     sites, names = scenario.site_names, _owner_names(data)
     # Many owners with other names, such as writers, are dealt among the sites.
     if sites and (len(names) == len(sites) or names & set(sites) or same_texts(sites, names)):
@@ -83,4 +84,4 @@ def warn_of_other_names(scenario: Scenario, data: Data) -> None:
 
 
 def _owner_names(data: Data) -> set[str]:
-    return set(map(str, np.unique(np.asarray(data.owners))))
+    return set(map(node_name, np.unique(np.asarray(data.owners))))

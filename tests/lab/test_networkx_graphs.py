@@ -115,6 +115,29 @@ def test_a_graph_that_never_connects_gets_a_warning(graph, caplog):
     assert "the graph never connects all peers: 3 parts" in caplog.text
 
 
+def test_an_adjacency_matrix_that_only_passes_models_on_gets_one_warning(caplog):
+    hops = nx.from_numpy_array(np.roll(np.eye(3), 1, 1), create_using=nx.DiGraph)
+    returning(lambda _: hops)
+    assert caplog.text.count("do not average") == 1
+    hops.add_edge(0, 0, weight=0)
+    assert np.array_equal(to_dense(returning(lambda _: hops).at(0)), np.roll(np.eye(3), 1, 0))
+    assert len(caplog.messages) == 1
+
+
+def test_an_array_as_topology_is_refused_with_a_way_to_give_it():
+    with pytest.raises(ValueError, match="is an array; return it from"):
+        given(np.eye(3))
+
+
+@pytest.mark.parametrize("kind", [int, float])
+def test_owners_that_are_whole_floats_sit_at_the_nodes_with_their_numbers(kind, tmp_path):
+    scenario = small(tmp_path, nx.path_graph(list(map(kind, [1, 2, 3, 10]))))
+    (tmp_path / "own.py").write_text(TASK.replace('["north", "east", "west", "south"] * 2', "[1.0, 2, 3, 10] * 2"))
+    models = []
+    simulate(scenario, observe=lambda state: models.append(state.models.flatten().tolist()))
+    assert models[1] == pytest.approx([1, 3, 7, 10], abs=1e-4)
+
+
 def test_returned_graphs_must_keep_their_nodes_and_their_sums():
     with pytest.raises(InvalidConfig, match="round 1 has the node 'd'"):
         returning(lambda round: nx.path_graph("abd" if round else "abc"))

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Hashable, Mapping
 from functools import lru_cache
-from numbers import Real
+from numbers import Integral, Real
 from typing import Any
 
 import networkx as nx
@@ -31,7 +31,7 @@ def numbered(given: nx.Graph) -> tuple[nx.Graph, tuple[str, ...]]:
     Raises:
         InvalidConfig: two nodes have the same name, a weight is not a number, or parallel links have weights.
     """
-    names = {node: _name(node) for node in given}
+    names = {node: node_name(node) for node in given}
     if twice := [name for name, count in Counter(names.values()).items() if count > 1]:
         raise InvalidConfig(f"two nodes are both written {twice[0][:40]!r}; rename one")
     nodes = sorted(given, key=lambda node: _by_value(names[node]))
@@ -50,11 +50,14 @@ def numbered(given: nx.Graph) -> tuple[nx.Graph, tuple[str, ...]]:
     return graph, tuple(names[node] for node in nodes)
 
 
-def _name(node: Hashable) -> str:
+def node_name(node: Hashable) -> str:
+    """Return the name of a node, or of an owner. Tables and arrays often turn whole numbers into floats."""
+    if isinstance(node, Real) and not isinstance(node, Integral) and float(node).is_integer():
+        return str(int(float(node)))
     if isinstance(node, tuple):
-        return f"({', '.join(map(_name, node))})"
+        return f"({', '.join(map(node_name, node))})"
     if isinstance(node, frozenset):  # as in a quotient graph
-        return f"{{{', '.join(sorted(map(_name, node), key=_by_value))}}}"
+        return f"{{{', '.join(sorted(map(node_name, node), key=_by_value))}}}"
     if " at 0x" in str(node):
         raise InvalidConfig(f"a node is a {type(node).__name__} without a name; rename it with networkx.relabel_nodes")
     return str(node)

@@ -52,7 +52,10 @@ def schedule_of(topology: Topology, peers: int, seed: int, rounds: int = 100) ->
     if first is not None and not _sets(topology, "sums"):
         _, sums = _from_graph(name, first, sums)
 
+    has_warned = False
+
     def make(round: int, draw: int | None = None) -> MixingMatrix:
+        nonlocal has_warned
         made = _made(topology, peers, seed, round, draw)
         if not isinstance(made, nx.Graph):
             return _from_array(f"{name}.matrix", made, peers, sums)
@@ -62,6 +65,12 @@ def schedule_of(topology: Topology, peers: int, seed: int, rounds: int = 100) ->
                 f"{name}.matrix: round {round} has the node {min(set(now) - set(names))[:40]!r}, and round 0 does not; "
                 "return the same nodes in all rounds"
             )
+        if not has_warned and {weight for _, _, weight in graph.edges(data="weight")} == {1}:
+            has_warned = True
+            logger.warning(
+                "%s: in round %d all links have the weight 1, so peers pass their models on and do not average; leave "
+                "out the weights, or confirm them with a self-loop of weight 0", name, round,
+            )  # fmt: skip
         matrix, kind = _from_graph(name, graph, sums)
         if kind not in ("doubly", sums):
             raise InvalidConfig(f'{name}: in round {round}, only each {kind} sums to 1; give the class sums = "{kind}"')

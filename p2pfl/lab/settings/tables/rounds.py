@@ -131,6 +131,8 @@ class Averaging(AveragingTerms):
         topology = graphs_as_text(values["topology"])
         if is_graph_text(topology):
             return {**values, "topology": "graph", "graph": topology}
+        if hasattr(topology, "shape"):
+            raise ValueError("topology is an array; return it from a p2pfl.lab.Topology, or give a networkx graph")
         options = values.get("options")
         if topology != "graph" or (isinstance(options, Mapping) and "file" in options):  # A sweep has replaced it.
             return {key: value for key, value in values.items() if key != "graph"}
