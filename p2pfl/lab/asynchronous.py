@@ -26,7 +26,7 @@ from p2pfl.lab.dense.experiment import Experiment
 from p2pfl.lab.dense.kernels import LOOP, dtype_of, kernel_for
 from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.dense.mixing import Mixing, Schedule
-from p2pfl.lab.dense.sampling import Batches, Sampler, derived, sampler_of
+from p2pfl.lab.dense.sampling import Batches, Sampler, derived
 from p2pfl.lab.dense.statistics import Statistics
 from p2pfl.lab.results.curves import Curve, StoppingRule
 from p2pfl.lab.results.measuring import ModelEvaluator
@@ -152,7 +152,7 @@ class _Pairs:
     def _single_peer_experiments(self, topology: Schedule, start: Tensor) -> list[Experiment]:
         """Return for each peer an experiment in which it is the only peer, and each of its turns is a round."""
         scenario, setup = self._scenario, self._setup
-        sampler = sampler_of(setup.shares(self._seed), scenario.training.batch_size, derived(self._seed, "minibatches"))
+        sampler = setup.sampler(self._seed)
         base = Experiment(
             task=setup.task, pool=setup.pool, test=setup.data.test, sampler=sampler, exchange=Mixing(topology),
             algorithm=setup.algorithm, initial=start, peers=1, local_steps=setup.steps, lr=setup.rate,

@@ -20,7 +20,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.engine import Engine, RoundMetrics
 from p2pfl.lab.dense.evaluation import Evaluation, peer_means
 from p2pfl.lab.dense.experiment import Experiment
-from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
+from p2pfl.lab.dense.sampling import Sampler, derived
 from p2pfl.lab.dense.threads import one_thread_each
 from p2pfl.lab.exchange.matrices import Relabeled
 from p2pfl.lab.exchange.presence import Presence, Present
@@ -91,7 +91,7 @@ class DenseRun:
         )  # fmt: skip
         schedule = _schedule_of(scenario, seed, setup, self._presence)
         self._schedule = schedule
-        sampler = sampler_of(setup.shares(seed), scenario.training.batch_size, derived(seed, "minibatches"))
+        sampler = setup.sampler(seed)
 
         start = initial(setup.task, seed)
         builder = ScenarioExchange(scenario, setup, seed, schedule)

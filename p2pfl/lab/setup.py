@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.attacks import poisoned, poisoned_pool
 from p2pfl.lab.dense.kernels import LOOP, OwnOptimizer
-from p2pfl.lab.dense.sampling import Shares, derived
-from p2pfl.lab.dense.suitability import tier_for
+from p2pfl.lab.dense.sampling import Sampler, Shares, derived, sampler_of
+from p2pfl.lab.dense.suitability import takes_one_example, tier_for
 from p2pfl.lab.exchange.compressed import Seeded
 from p2pfl.lab.scenario_nodes import places_of, warn_of_other_names
 from p2pfl.lab.scenario_optimizer import local_optimizer, rate_schedule_of, task_of_real_peer
@@ -235,6 +235,14 @@ class Setup:
         elif of_attackers:
             self.pool = poisoned_pool(self.attack, self.pool, np.concatenate(list(of_attackers.values())))
         return Shares(order, clean.starts, clean.counts)
+
+    def sampler(self, seed: int) -> Sampler:
+        """Return what draws all peers' minibatches from their `shares`."""
+        shares = self.shares(seed)
+        # Doubling would also double the gradient of a loss that sums, so it is only for tasks that need it.
+        doubles = bool(shares.counts.min() == 1) and not takes_one_example(self.task, self.pool)
+        batch_size = self._scenario.training.batch_size
+        return sampler_of(shares, batch_size, derived(seed, "minibatches"), doubles_single=doubles)
 
 
 def _warn_of_gaps(scenario: Scenario) -> None:

@@ -18,7 +18,6 @@ import torch
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.settings import validate
 from p2pfl.lab.asynchronous import run_asynchronous
-from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
 from p2pfl.lab.dense.threads import torch_threads
 from p2pfl.lab.dense_run import DenseRun
 from p2pfl.lab.peers import run_peers
@@ -219,7 +218,7 @@ def _simulate_network(
     remaining_seeds = scenario.seeds[len(curves) :]
     for seed in remaining_seeds:
         of_seed = setup.for_seed(seed)
-        observer = Observer(observe, seed, of_seed, partial(_sampler, scenario, of_seed, seed))
+        observer = Observer(observe, seed, of_seed, partial(of_seed.sampler, seed))
         curves.append(run_seed(scenario, of_seed, seed, evaluated_rounds(scenario), after_round, observer))
         if len(curves) < len(scenario.seeds):
             unfinished.write({"curves": packed(curves), "files": files})
@@ -235,7 +234,3 @@ def _restored_curves(scenario: Scenario, setup: Setup, saved: Sequence[Mapping[s
     curves = [Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better)) for seed in completed_seeds]
     unpack(saved, curves)  # fills in their rows
     return curves
-
-
-def _sampler(scenario: Scenario, setup: Setup, seed: int) -> Sampler:
-    return sampler_of(setup.shares(seed), scenario.training.batch_size, derived(seed, "minibatches"))

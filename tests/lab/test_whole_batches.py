@@ -10,6 +10,7 @@ from p2pfl.lab.results.outdated import MENDED, TRAINING_EXAMPLES, faults_of
 from p2pfl.lab.scenario_task import task_and_data
 from p2pfl.lab.simulate import simulate
 from p2pfl.learning.space import Space
+from p2pfl.learning.task import Examples
 from tests.lab.scenarios import scenario
 
 PARTS = np.split(np.arange(26), [5, 6, 9, 12, 20])
@@ -66,6 +67,82 @@ def test_kept_examples_survive_a_layer_that_works_in_place(tier):
     space = Space(2, kernel.blocks, torch.float32)
     x, batches = torch.linspace(-1, 1, 2 * space.size), torch.arange(8).view(2, 4)
     assert torch.equal(kernel.gradient(space, x, batches)[0], kernel.gradient(space, x, batches)[0])
+
+
+@pytest.mark.parametrize("is_inference", [False, True])
+def test_kept_examples_follow_a_pool_that_changes(is_inference):
+    task, data = task_and_data(scenario())
+    with torch.inference_mode(is_inference):  # as for the features of a frozen network
+        inputs = data.train.inputs.clone()
+    pool = Examples(inputs, data.train.targets.clone())
+    kernel = kernel_for(task, pool, "stacked")
+    kernel.has_fixed_batches = True
+    space = Space(2, kernel.blocks, torch.float32)
+    given = space, torch.linspace(-1, 1, 2 * space.size), torch.arange(8).view(2, 4)
+    kernel.gradient(*given)
+    pool.targets.zero_()
+    assert torch.equal(kernel.gradient(*given)[0], kernel_for(task, pool, "stacked").gradient(*given)[0])
+
+
+@pytest.mark.parametrize(("shape", "largest"), [((2,), 200), ((500, 2), 64), ((40_000,), 64)])
+def test_long_examples_keep_small_chunks_although_the_model_is_small(shape, largest, monkeypatch):
+    task, _ = task_and_data(scenario())
+    task.model = lambda: torch.nn.Linear(2, 2)
+    kernel = kernel_for(task, Examples(torch.zeros(4, *shape), torch.zeros(4, dtype=torch.int64)), "vmap")
+    kernel.draws = False
+    chunks = []
+    monkeypatch.setattr(kernel, "_gradients", lambda _, batches, __: chunks.append(len(batches)) or 0.0)
+    space = Space(200, kernel.blocks, torch.float32)
+    kernel.gradient(space, space.zeros(), torch.arange(4).expand(200, -1))
+    assert largest / 2 < max(chunks) <= largest
+
+
+UNEQUAL = """
+import numpy as np, torch, p2pfl
+
+class Sum(p2pfl.Task):
+    def model(self):
+        return torch.nn.Linear(1, 1, bias=False)
+
+    def data(self, settings):
+        examples = p2pfl.Examples(torch.ones(407, 1), torch.full((407, 1), 3.0))
+        return p2pfl.Data(examples, examples, owners=np.maximum(np.arange(407) - 399, 0))
+
+    def loss(self, outputs, targets):
+        return (outputs - targets).square().sum() / 2
+
+    def metrics(self, outputs, targets):
+        return {}
+
+class Normed(Sum):
+    def model(self):
+        return torch.nn.Sequential(torch.nn.BatchNorm1d(1), torch.nn.Linear(1, 1))
+
+class Squeezed(Sum):
+    def loss(self, outputs, targets):
+        return torch.nn.functional.binary_cross_entropy_with_logits(outputs.squeeze(), targets[:, 0] / 3)
+"""
+
+
+def with_single_examples(tmp_path, task, batch_size, observe=None):
+    """Seven peers have one example, and one has 400."""
+    (tmp_path / "unequal.py").write_text(UNEQUAL)
+    data = {"task": f"{tmp_path}/unequal.py:{task}", "partition": "owners"}
+    training = {"rounds": 1, "local_steps": 1, "learning_rate": 0.001, "batch_size": batch_size}
+    return simulate(scenario(peers=8, data=data, training=training), observe=observe)
+
+
+@pytest.mark.parametrize("batch_size", [8, 400])
+def test_a_single_example_counts_once_in_a_loss_that_sums(batch_size, tmp_path):
+    counts = []
+    with_single_examples(tmp_path, "Sum", batch_size, lambda at: counts.append(at.gradients() / (at.models - 3)))
+    assert sorted(counts[0].flatten().tolist()) == pytest.approx([1] * 7 + [batch_size], rel=1e-4)
+
+
+@pytest.mark.parametrize("batch_size", [8, 400])
+@pytest.mark.parametrize("task", ["Normed", "Squeezed"])
+def test_a_task_that_refuses_a_batch_of_one_trains_on_a_single_example(task, batch_size, tmp_path):
+    assert np.isfinite(with_single_examples(tmp_path, task, batch_size).frame["train_loss"].iloc[-1])
 
 
 @pytest.mark.parametrize(("rows", "has_bias"), [(4, True), (4, False), (200, True)])

@@ -178,16 +178,20 @@ class Whole:
 
     @cached_property
     def _all(self) -> Tensor:
-        return _whole(self.shares, np.arange(len(self.shares)), int(self.shares.counts[0]))
+        return _whole(self.shares, np.arange(len(self.shares)), self.shares.counts, int(self.shares.counts[0]))
 
 
 @dataclass(frozen=True)
 class WholeWhereItFits:
-    """Uses all examples of each share that fits into a minibatch, and draws from the larger ones as `Uniform` does."""
+    """Uses all examples of each share that fits into a minibatch, and draws from the larger ones as `Uniform` does.
+
+    With `doubles_single`, a share of one example has it twice in its minibatch.
+    """
 
     shares: Shares
     batch_size: int
     seed: int
+    doubles_single: bool = False
 
     def draw(self, round: int, first: int, steps: int) -> Batches:
         """See `Sampler`. Minibatches end with `PADDING` where shares are smaller than others in their tensor."""
@@ -212,22 +216,21 @@ class WholeWhereItFits:
     @cached_property
     def _wholes(self) -> list[tuple[Indices, Tensor]]:
         """The buckets of the shares that fit, which are the same in each step."""
-        counts = self.shares.counts
+        counts = np.maximum(self.shares.counts, min(self.batch_size, 2) if self.doubles_single else 1)
         fitting = np.flatnonzero(counts <= self.batch_size)
         if not self._is_bucketed:
-            return [(fitting, _whole(self.shares, fitting, min(self.batch_size, int(counts.max()))))]
+            return [(fitting, _whole(self.shares, fitting, counts, min(self.batch_size, int(counts.max()))))]
         powers = np.ceil(np.log2(np.maximum(counts[fitting], SMALLEST_BUCKET)))
         groups = [fitting[powers == power] for power in np.unique(powers)]
-        return [(peers, _whole(self.shares, peers, int(counts[peers].max()))) for peers in groups]
+        return [(peers, _whole(self.shares, peers, counts, int(counts[peers].max()))) for peers in groups]
 
 
-def _whole(shares: Shares, peers: Indices, size: int) -> Tensor:
-    """Return all examples of these peers, padded to int64 [m, 1, size]."""
+def _whole(shares: Shares, peers: Indices, lengths: Indices, size: int) -> Tensor:
+    """Return all examples of these peers, repeated up to their `lengths`, [n], and padded to int64 [m, 1, size]."""
     counts, starts = shares.counts[peers, None], shares.starts[peers, None]
     slots = np.arange(size)
     examples = shares.order[starts + slots % counts]
-    # A single example is repeated instead. That has the same gradient, and batch norm refuses a batch of one.
-    return torch.from_numpy(np.where((slots < counts) | (counts == 1), examples, PADDING))[:, None]
+    return torch.from_numpy(np.where(slots < lengths[peers, None], examples, PADDING))[:, None]
 
 
 def is_padded(batches: Tensor) -> bool:
@@ -240,9 +243,11 @@ def unpadded(batches: Tensor) -> Tensor:
     return batches[batches != PADDING].view(*batches.shape[:-1], -1) if is_padded(batches) else batches
 
 
-def sampler_of(shares: Shares, batch_size: int, seed: int) -> Sampler:
+def sampler_of(shares: Shares, batch_size: int, seed: int, *, doubles_single: bool = False) -> Sampler:
     """Return the sampler that gives the exact gradient to each peer whose share fits into a minibatch."""
     counts = shares.counts
     if counts.min() == counts.max() <= batch_size:
         return Whole(shares)
-    return (WholeWhereItFits if counts.min() <= batch_size else Uniform)(shares, batch_size, seed)
+    if counts.min() <= batch_size:
+        return WholeWhereItFits(shares, batch_size, seed, doubles_single)
+    return Uniform(shares, batch_size, seed)

@@ -28,7 +28,7 @@ from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import CPU, Block, Space
 from p2pfl.learning.task import Data, Examples, Task, make_model, with_learning_rate
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.learning.vector import flatten, layout
+from p2pfl.learning.vector import flatten, initial, layout
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +76,18 @@ def tier_for(
     if obstacle is not None:
         logger.debug("%s trains peer after peer: %s", type(task).__name__, obstacle)
     return tier if obstacle is None else LOOP
+
+
+def takes_one_example(task: Task, pool: Examples) -> bool:
+    """Return whether a task has a finite gradient on a minibatch of one. Batch norm has none, nor do some losses."""
+    kernel = kernel_for(task, pool, LOOP)
+    kernel.seeds = [0]
+    space = Space(1, kernel.blocks, dtype_of(pool, LOOP))
+    models = space.from_rows(torch.from_numpy(initial(task, 0)).to(space.dtype))
+    try:
+        return bool(kernel.gradient(space, models, torch.zeros(1, 1, dtype=torch.int64))[0].isfinite().all())
+    except P2pflError:
+        return False
 
 
 def _work(task: Task, pool: Examples) -> float:

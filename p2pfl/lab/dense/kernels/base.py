@@ -75,7 +75,7 @@ class Stacking(Kernel):
         self._on_cpu = pool.inputs.device.type == "cpu"
         self.chunk = chunk or (self.default_chunk if self._on_cpu else ACCELERATOR_CHUNK)
         self._least_work = 0.0 if chunk else CHUNK_WORK
-        self._kept: dict[tuple[object, ...], tuple[Tensor, Tensor]] = {}
+        self._kept: dict[tuple[object, ...], tuple[Tensor, int, Tensor]] = {}
         self._kept_bytes = 0
         self._scratch: list[Tensor] | None = None
         self._workers: list[Stacking] = [self]
@@ -122,13 +122,15 @@ class Stacking(Kernel):
     def _gathered(self, examples: Tensor, batches: Tensor) -> Tensor:
         """Return `examples[batches]`. For a linear model that takes as long as the step, so fixed batches keep it."""
         key = (id(examples), batches.data_ptr(), batches.shape, batches.stride())
-        kept, _ = self._kept.get(key, (None, None))
-        if kept is not None and not kept._version:  # A layer or a loss may have worked in place.
+        version = 0 if examples.is_inference() else examples._version
+        kept, kept_version, _ = self._kept.get(key, (None, None, None))
+        # A layer or a loss may have worked in place, and a program may change its examples between rounds.
+        if kept is not None and not kept._version and kept_version == version:
             return kept
         gathered = examples.index_select(0, batches.reshape(-1)).view(*batches.shape, *examples.shape[1:])
         if self.has_fixed_batches and self._on_cpu and self._kept_bytes + gathered.nbytes <= MAX_KEPT:
             self._kept_bytes += gathered.nbytes
-            self._kept[key] = gathered, batches  # While the batches live, no others get their address.
+            self._kept[key] = gathered, version, batches  # While the batches live, no others get their address.
         return gathered
 
     def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
@@ -224,8 +226,11 @@ class Stacking(Kernel):
         while len(self._workers) < workers:
             self._workers.append(self._twin())
         peers_per_worker = math.ceil(space.n / workers)
-        # Random draws depend on the chunks.
-        chunk = self.chunk if self.draws else max(self.chunk, int(space.n * self._least_work / step_work))
+        chunk = self.chunk
+        # Random draws depend on the chunks. And the weights tell the memory that a step needs only for plain rows.
+        if not self.draws and self._pool.inputs.ndim == 2:
+            example_work = max(self._example_work, 3 * self._pool.inputs.shape[1])
+            chunk = max(chunk, int(self._least_work / (batch * example_work)))
         parts = [slice(start, end) for start, end in space.parts(min(chunk, peers_per_worker))]
         with threads_for(step_work / len(parts)):
             share(parts, run_chunk, workers)
