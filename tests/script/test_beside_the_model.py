@@ -13,6 +13,7 @@ from torch import nn
 import p2pfl
 from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.rounds import TrainerRounds
+from p2pfl.script.mistakes import forgotten_best
 from p2pfl.script.mistakes.saves_log import logging_saves
 from tests.script.stand_in import Crash, StandIn, run_ranks, verify_success
 
@@ -47,15 +48,25 @@ def test_a_copy_of_the_jobs_weights_is_not_named(recwarn, seed, refreshes):
     assert not recwarn.list
 
 
-def test_a_copy_for_the_best_model_may_wait_for_an_epoch_of_several_rounds(recwarn):
+def test_a_copy_that_can_be_trained_may_wait_for_an_epoch_of_several_rounds(recwarn):
     model = network(1)
-    best = copy.deepcopy(model)
+    chosen = copy.deepcopy(model)
     with StandIn(network(0), 9).as_peer(), p2pfl.join("bank", model, total_steps=3) as federation:
         for _ in federation:
             for _ in federation.epoch(range(3)):
                 model.bias.data += 0.01
             if federation.step():
-                best.load_state_dict(model.state_dict())
+                chosen.load_state_dict(model.state_dict())
+    assert not recwarn.list
+
+
+def test_a_copy_for_the_best_model_is_not_named(recwarn):
+    model = network(1).eval()  # as from_pretrained returns it
+    best_model = copy.deepcopy(model)
+    with StandIn(network(0), 4).as_peer():
+        for _ in p2pfl.join("bank", model):
+            model.bias.data += 0.01
+    best_model.load_state_dict(model.state_dict())
     assert not recwarn.list
 
 
@@ -111,6 +122,17 @@ def test_a_reference_without_weights_is_named_if_the_job_starts_elsewhere(recwar
     with StandIn(adapters(0, second_half), 4).as_peer():
         start_trainer(adapters(1, 0.0), None, precompute_ref_log_probs=is_precomputed).close(None)
     assert [told in str(each.message) for each in recwarn] == [True] * bool(told)
+
+
+@pytest.mark.parametrize(("second_half", "warnings"), [(0.0, 0), (1.0, 1)])
+def test_a_teacher_is_not_named_for_new_adapters(recwarn, second_half, warnings):
+    model = adapters(1, 0.0)
+    teacher = copy.deepcopy(model).eval()
+    with StandIn(adapters(0, second_half), 3).as_peer():
+        for _ in p2pfl.join("bank", model):
+            for each in model.values():
+                each.data += 0.01 + teacher["lora_B"].data
+    assert sum("variable teacher" in str(each.message) for each in recwarn) == warnings
 
 
 SCRIPT = """
@@ -169,6 +191,14 @@ def test_a_best_value_that_a_restart_resets_is_named_and_its_file_is_copied(tmp_
 def test_other_values_are_not_named(tmp_path, monkeypatch, first, update, keeps):
     monkeypatch.chdir(tmp_path)
     assert restarted(first, update, keeps=keeps) == {"chosen": 1, "model": 4}
+
+
+def test_repeated_restarts_copy_each_best_file_once(tmp_path):
+    path = tmp_path / "best.pt"
+    for content in ("first", "first", "other", "other"):
+        path.write_text(content)
+        assert forgotten_best._copied(path).read_text() == content
+    assert len(list(tmp_path.iterdir())) == 3
 
 
 def test_a_best_value_in_a_trainers_callback_without_a_state_is_named():

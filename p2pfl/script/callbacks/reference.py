@@ -14,7 +14,7 @@ from p2pfl.learning.tensors.raw_torch import tensor_of
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys
 from p2pfl.script.mistakes.progress_watch import Samples
 from p2pfl.script.mistakes.samples import arrays_of, samples_of
-from p2pfl.script.mistakes.stale_copy import is_copy, samples_of_initial
+from p2pfl.script.mistakes.stale_copy import is_copy, is_random_half, samples_of_initial
 from p2pfl.script.model.shards import copy_into
 from p2pfl.script.session import Session
 from p2pfl.script.warning import Mistake, warn
@@ -25,8 +25,6 @@ STALE_REFERENCE = Mistake(
     "{step}",
     caller="p2pfl",
 )
-_RANDOM_HALVES = ("lora_A", "lora_embedding_B")
-"""These begin at random, and have no effect while LoRA's other half is 0."""
 
 
 def renew_references(session: Session, trainer: Any) -> None:
@@ -59,7 +57,7 @@ def renew_references(session: Session, trainer: Any) -> None:
 def _warn_if_fixed(session: Session, trainer: Any, own: Samples, *, has_copy: bool) -> None:
     """Warn of a reference that has no weights to replace."""
     has_none = getattr(trainer, "ref_model", ...) is None
-    keys = [key for key in own if not any(half in key for half in _RANDOM_HALVES)]
+    keys = [key for key in own if not is_random_half(key)]
     if getattr(trainer.args, "precompute_ref_log_probs", False) and (has_none or has_copy):
         what = "precomputed with the script's own weights"
         step = f"load {session.terms.initial} into the model before you make the trainer"

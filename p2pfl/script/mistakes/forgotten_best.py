@@ -5,6 +5,7 @@ from any other number. It counts as forgotten if it still has the constant with 
 """
 
 import ast
+import filecmp
 import inspect
 import itertools
 import linecache
@@ -150,5 +151,7 @@ def _copied(path: Path) -> Path | None:
     copies = (path.with_name(f"{path.stem}.before-restart-{number}{path.suffix}") for number in itertools.count(1))
     with suppress(OSError):
         if ".before-restart-" not in path.name:
-            return Path(shutil.copy2(path, next(each for each in copies if not each.exists())))
+            # A script that fails again and again must not fill the disk with one model.
+            copy = next(each for each in copies if not each.exists() or filecmp.cmp(each, path, shallow=False))
+            return copy if copy.exists() else Path(shutil.copy2(path, copy))
     return None

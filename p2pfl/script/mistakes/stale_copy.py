@@ -1,8 +1,9 @@
 """Notices a copy of a torch model that was made before the job's initial weights replaced the original's.
 
 A reference for preference training, a teacher or an EMA then has weights from which the training never started. A copy
-that the script only holds ready, as for FedProx or its best model, has got new values after two rounds. If an
-epoch has many rounds, that takes longer, so a copy that is neither frozen nor in the mode `eval` gets the whole job.
+that the script only holds ready, as for FedProx, has got new values after two rounds. If an epoch has many rounds, that
+takes longer, so a copy that is neither frozen nor in the mode `eval` gets the whole job. One for the best model may
+wait until after the last round, and is known by its name.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -28,6 +29,11 @@ STALE_COPY = Mistake(
     "if it is a reference, a teacher or an EMA, load {initial} into the model before you copy it",
 )
 _ROUNDS = 2
+
+
+def is_random_half(key: str) -> bool:
+    """Return whether a tensor is the half of LoRA that begins at random, and has no effect while the other is 0."""
+    return "lora_A" in key or "lora_embedding_B" in key
 
 
 def is_copy(other: nn.Module, model: nn.Module, own: Samples) -> bool:
@@ -65,9 +71,10 @@ class StaleCopyWatch:
         self._path = path
         others = [(name, each) for name, each in held_objects() if id(each) not in map(id, weights.keep)]
         modules = [(name, each) for name, each in others if issubclass(type(each), nn.Module)]
+        modules = [(name, each) for name, each in modules if "best" not in name.lower()]
         self._copies = [(name, ref(each)) for name, each in modules if is_copy(each, model, own)]
         self._initial = samples_of_initial(model, initial(), own) if self._copies else {}
-        self._own = {key: own[key] for key in differing_keys(own, self._initial)}
+        self._own = {key: own[key] for key in differing_keys(own, self._initial) if not is_random_half(key)}
         self._rounds = 0
 
     def end_round(self, *, is_last: bool) -> Mistake | None:
