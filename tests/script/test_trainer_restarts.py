@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,11 +12,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.run_files import CALLBACKS_FILE
 from p2pfl.script.callbacks import states
 from p2pfl.script.callbacks.rounds import TrainerRounds
-from p2pfl.script.callbacks.versions import verify_version
+from p2pfl.script.callbacks.versions import warn_if_older
 from p2pfl.script.loop import lifetime
 from p2pfl.script.role import ALONE, OUTPUT, SERIES_OUTPUT
 from tests.environments import ROOT, python_with
@@ -120,8 +120,8 @@ def lightning():
     return pytest.importorskip("lightning.pytorch")
 
 
-def fit(lightning, callbacks, crash_at=None, **settings):
-    """`crash_at` is a hook of the module, and the weight at which it fails."""
+def fit(lightning, callbacks, crash_at=None, plateau=None, **settings):
+    """`crash_at` is a hook of the module, and the weight at which it fails. Return the schedules."""
 
     class Module(lightning.LightningModule):
         def __init__(self):
@@ -135,7 +135,10 @@ def fit(lightning, callbacks, crash_at=None, **settings):
             self.log("loss", loss_of(self.w), batch_size=1)
 
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 1)
+            optimizer = torch.optim.SGD(self.parameters(), 1)
+            if plateau is None:
+                return optimizer
+            return {"optimizer": optimizer, "lr_scheduler": plateau(optimizer), "monitor": "loss"}
 
     def crash(self, *_):
         if self.w.item() == crash_at[1]:
@@ -148,6 +151,7 @@ def fit(lightning, callbacks, crash_at=None, **settings):
     trainer = lightning.Trainer(accelerator="cpu", callbacks=callbacks, **{"max_epochs": 6} | quiet | settings)
     trainer.fit(Module(), DataLoader(range(2)), DataLoader(range(1)))
     lifetime._abandon_all()
+    return [each.scheduler for each in trainer.lr_scheduler_configs]
 
 
 def saved_losses(folder="."):
@@ -176,6 +180,75 @@ def test_lightning_ends_with_the_files_that_it_has_without_a_restart(lightning, 
         times = {each: each.stat().st_mtime_ns for each in Path("saved").iterdir()}
         assert train() == expected
     assert times == {each: each.stat().st_mtime_ns for each in Path("saved").iterdir()}
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:p2pfl. .*stop")
+@pytest.mark.parametrize("interval", [1.0, 0.5])
+@pytest.mark.parametrize("rounds_before", [3, 4])
+def test_lightning_makes_up_for_the_validation_that_a_kill_has_prevented(lightning, interval, rounds_before):
+    def train(folder):
+        best = lightning.callbacks.ModelCheckpoint(folder, "{epoch}-{step}", "loss", save_top_k=-1)
+        stopper = lightning.callbacks.EarlyStopping("loss", patience=20)
+        fit(lightning, [best, stopper], val_check_interval=interval)
+        return Path(best.best_model_path).name, stopper.wait_count, saved_losses(folder)
+
+    rounds = round(6 / interval)
+    with new_peer(rounds):
+        expected = train("whole")
+    Path(".run", CALLBACKS_FILE).unlink()
+    with new_peer(rounds, crash_before=rounds_before):
+        with pytest.raises(Crash):
+            train("restarted")
+        assert train("restarted") == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("crash_before", "crash_at"), [(3, None), (None, ("on_after_backward", 7))], ids=str)
+def test_lightnings_plateau_gets_each_validation_once(lightning, crash_before, crash_at):
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau
+    with new_peer(crash_before=crash_before):
+        with pytest.raises(Crash):
+            fit(lightning, [], crash_at, plateau)
+        (schedule,) = fit(lightning, [], None, plateau)
+    assert (schedule.last_epoch, round(schedule.best, 2)) == (6, 0.1)
+
+
+HOLDS_FOLDER = """
+import sys, contextlib, types
+from p2pfl.script.callbacks.folders import unshared_folder
+session = types.SimpleNamespace(is_first_rank=True, at_any_rank=bool)
+with contextlib.ExitStack() as contexts:
+    print(unshared_folder("saved", session, contexts), flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
+def test_members_that_follow_in_one_folder_keep_their_checkpoints_apart(request, monkeypatch, library):
+    def start(crash):
+        if library == "transformers":
+            return train(request.getfixturevalue(library), crash and ("on_step_end", 9), save_total_limit=2)
+        lightning = request.getfixturevalue(library)
+        best = lightning.callbacks.ModelCheckpoint("saved", "best", "loss")
+        return fit(lightning, [best], crash and ("on_after_backward", 9))
+
+    Path("runs").mkdir()
+    monkeypatch.setenv(SERIES_OUTPUT, str(Path("runs/a-job").absolute()))
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with new_peer():
+        with subprocess.Popen([sys.executable, "-c", HOLDS_FOLDER], text=True, **pipes) as other:
+            assert other.stdout.readline() == "saved\n"
+            monkeypatch.setenv(SERIES_OUTPUT, str(Path("runs/b-job").absolute()))
+            with pytest.warns(UserWarning, match="go into .*b-job"), pytest.raises(Crash):
+                start(True)
+        with pytest.warns(UserWarning, match="go into .*b-job"):
+            start(None)
+    expected = {"lightning": {"best.ckpt"}, "transformers": {"checkpoint-6", "checkpoint-12"}}[library]
+    assert [each.name for each in Path("saved").iterdir()] == ["b-job"]
+    assert {each.name for each in Path("saved/b-job").iterdir()} == expected
+    assert not list(Path("runs").iterdir())
 
 
 @pytest.mark.long
@@ -334,6 +407,36 @@ def test_hugging_face_remembers_its_best_checkpoint(transformers, settings, step
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("settings", "steps"),
+    [
+        ({"save_total_limit": 2}, [6, 12]),
+        ({"save_strategy": "best"}, [2, 4, 6]),
+        ({"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 6}, [6, 12]),
+    ],
+    ids=["epoch", "best", "steps"],
+)
+def test_hugging_face_makes_up_for_the_evaluation_that_a_kill_has_prevented(transformers, settings, steps):
+    with new_peer(crash_before=3):
+        with pytest.raises(Crash):
+            train(transformers, **settings)
+        assert train(transformers, **settings).best_metric == pytest.approx(0.1)
+    assert {each.name for each in Path("saved").iterdir()} == {f"checkpoint-{each}" for each in steps}
+    assert loss_of(load_file("saved/checkpoint-6/model.safetensors")["w"]) == 0.1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("crash_before", "crash_at"), [(3, None), (None, ("on_step_end", 7))], ids=str)
+def test_hugging_faces_plateau_gets_each_evaluation_once(transformers, crash_before, crash_at):
+    with new_peer(crash_before=crash_before):
+        with pytest.raises(Crash):
+            train(transformers, crash_at, lr_scheduler_type="reduce_lr_on_plateau")
+        train(transformers, lr_scheduler_type="reduce_lr_on_plateau")
+    schedule = torch.load("saved/checkpoint-12/scheduler.pt")
+    assert (schedule["last_epoch"], round(schedule["best"], 2)) == (6, 0.1)
+
+
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:p2pfl. .*stop")
 def test_hugging_faces_early_stopping_goes_on_counting(transformers):
     with new_peer():
@@ -343,7 +446,7 @@ def test_hugging_faces_early_stopping_goes_on_counting(transformers):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("limit", "moved"), [(None, [4]), (1, [4, 500])])
+@pytest.mark.parametrize(("limit", "moved"), [(None, [4]), (7, [4]), (1, [4, 500])])
 def test_hugging_face_spares_the_checkpoints_of_an_earlier_job(transformers, limit, moved):
     for step in (4, 500):
         Path(f"saved/checkpoint-{step}").mkdir(parents=True)
@@ -356,7 +459,7 @@ def test_hugging_face_spares_the_checkpoints_of_an_earlier_job(transformers, lim
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
-def test_the_oldest_accepted_version(library):
+def test_the_oldest_supported_version(library):
     python = python_with(f"oldest-{library}")
     module = {"lightning": "lightning", "transformers": "hugging_face"}[library]
     check = f"import {library}, p2pfl.script.callbacks.{module} as m; assert {library}.__version__ == m.OLDEST"
@@ -366,10 +469,10 @@ def test_the_oldest_accepted_version(library):
     subprocess.run([python, "-m", "pytest", __file__, *options], cwd=ROOT, check=True)
 
 
-def test_an_older_version_is_refused():
-    verify_version("Lightning", "2.10.0rc1", "2.2.0")
-    with pytest.raises(InvalidConfig, match=r"needs Lightning 2\.2\.0 or later, and this is 2\.1\.4"):
-        verify_version("Lightning", "2.1.4", "2.2.0")
+def test_an_older_version_gets_a_warning():
+    warn_if_older("Lightning", "2.10.0rc1", "2.2.0")
+    with pytest.warns(UserWarning, match=r"tested with Lightning 2\.2\.0 or later, and with 2\.1\.4"):
+        warn_if_older("Lightning", "2.1.4", "2.2.0")
 
 
 @pytest.mark.long

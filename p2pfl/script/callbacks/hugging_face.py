@@ -23,7 +23,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import (
+    DefaultFlowCallback,
     EarlyStoppingCallback,
     Trainer,
     TrainerCallback,
@@ -46,7 +48,7 @@ from p2pfl.script.callbacks.hugging_face_checkpoints import (
 from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
-from p2pfl.script.callbacks.versions import verify_version
+from p2pfl.script.callbacks.versions import warn_if_older
 from p2pfl.script.model.weights import Evaluate
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
@@ -76,7 +78,6 @@ class HuggingFaceCallback(TrainerCallback):
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
-        verify_version("transformers", __version__, OLDEST)
         self._folder = folder
         self._options = options
         self.metrics: dict[str, Any] = {}
@@ -112,11 +113,11 @@ class HuggingFaceCallback(TrainerCallback):
             steps_in_epoch=in_epoch,
             before_start=lambda session: renew_references(session, trainer),
         )
+        warn_if_older("transformers", __version__, OLDEST)
         # A new list, because the trainer is iterating over the old one.
         others = [each for each in handler.callbacks if not isinstance(each, _AfterAll)]
         handler.callbacks = [*others, _AfterAll(self._rounds, trainer)]
-        if output := trial_output():
-            args.output_dir = str(output)
+        args.output_dir = str(trial_output() or self._rounds.unshared_folder(str(args.output_dir)))
         self._rounds.restore(stateful_parts(trainer), checkpoints_of(trainer), stateless_callbacks(trainer))
         if args.save_strategy == "best":
             self._rounds.note_chosen(checkpoints_of(trainer))
@@ -187,6 +188,7 @@ class _AfterAll(TrainerCallback):
         self._handler = trainer.callback_handler
         self._output_dir = trainer.args.output_dir
         self._local_checkpoints: set[str] = set()
+        self._is_resuming = rounds.is_resumed and hasattr(trainer, "_determine_best_metric")
         # No hook can keep a model from becoming the best. If a release lacks this method, `on_train_end` warns.
         trainer._determine_best_metric = self._is_new_best
         trainer._save_checkpoint = self._save_with_states
@@ -194,13 +196,34 @@ class _AfterAll(TrainerCallback):
     def _save_with_states(self, *arguments: Any, **options: Any) -> Any:
         trainer = self._trainer
         folder = checkpoint_at(trainer, trainer.state.global_step).absolute()
-        endangered = checkpoints_of(trainer) if trainer.args.save_total_limit else [folder]
+        folders = {folder, *checkpoints_of(trainer)}
+        endangered = folders if len(folders) > (trainer.args.save_total_limit or math.inf) else {folder}
         with self._rounds.saving(folder / LAST_FILE, endangered):
             return type(trainer)._save_checkpoint(trainer, *arguments, **options)
 
     def _is_new_best(self, *arguments: Any, **options: Any) -> bool:
         trainer = self._trainer
         return self._rounds.is_global and bool(type(trainer)._determine_best_metric(trainer, *arguments, **options))
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        """After a restart, evaluate and save as was due after the step that has ended the last round."""
+        is_resuming, self._is_resuming = self._is_resuming, False
+        if not is_resuming:
+            return
+        trainer = self._trainer
+        due = _due_after_step(args, state, _steps_per_epoch(parts["train_dataloader"], args))
+        if self._rounds.owes_validation:
+            if due.should_evaluate:
+                is_best = self._is_new_best(metrics=trainer._evaluate(None, None), trial=None)
+                due.should_save |= is_best and args.save_strategy == "best"
+            if due.should_save:
+                self._save_with_states(trainer.model_wrapped, trial=None)
+                self._handler.on_save(args, state, control)
+        elif due.should_evaluate and isinstance(trainer.lr_scheduler, ReduceLROnPlateau):
+            with _unnoticed(trainer):  # The schedule was stored before that evaluation, and lacks its step.
+                trainer._evaluate(None, None)
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._rounds.begin_batch()
@@ -306,11 +329,21 @@ def _verify_settings(args: TrainingArguments, state: TrainerState) -> None:
         )
 
 
+def _due_after_step(args: TrainingArguments, state: TrainerState, steps_per_epoch: int | None) -> TrainerControl:
+    flow, due = DefaultFlowCallback(), TrainerControl()
+    flow.on_step_end(args, state, due)
+    if steps_per_epoch and state.global_step % steps_per_epoch == 0:
+        flow.on_epoch_end(args, state, due)
+    return due
+
+
 def _go_to_step(step: int, trainer: Trainer, loader: Any) -> None:
     """Let a trainer that is about to begin go on after so many steps, at the same place in its epoch."""
     args = trainer.args
     trainer.state.global_step = step
     steps_per_epoch = _steps_per_epoch(loader, args)
+    if steps_per_epoch:
+        trainer.state.epoch = step / steps_per_epoch
     if steps_per_epoch and hasattr(loader, "skip_batches"):  # a loader of `accelerate`
         loader.skip_batches = step % steps_per_epoch * args.gradient_accumulation_steps
         set_epoch = loader.set_epoch  # The trainer counts epochs from its own start, and would shuffle otherwise.

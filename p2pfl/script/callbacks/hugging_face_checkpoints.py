@@ -43,7 +43,8 @@ class _Best:
 
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
-        return {"metric": state.best_metric, "step": state.best_global_step, "path": state.best_model_checkpoint}
+        step = getattr(state, "best_global_step", None)  # Older releases lack it.
+        return {"metric": state.best_metric, "step": step, "path": state.best_model_checkpoint}
 
     def load_state_dict(self, stored: Mapping[str, Any]) -> None:
         path = stored["path"]

@@ -17,9 +17,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.callbacks.evaluation import default_evaluate
 from p2pfl.script.callbacks.lightning_checkpoints import KeptCheckpoint, files_of, skip_step
 from p2pfl.script.callbacks.lightning_internals import Counters
-from p2pfl.script.callbacks.lightning_validation import validate
+from p2pfl.script.callbacks.lightning_validation import logged_in_validation, validate
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
-from p2pfl.script.callbacks.versions import verify_version
+from p2pfl.script.callbacks.versions import warn_if_older
 from p2pfl.script.joined import kept_objects
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
@@ -60,7 +60,6 @@ class LightningCallback(Callback):
     """
 
     def __init__(self, folder: str | Path | None = None, **options: Any) -> None:
-        verify_version("Lightning", __version__, OLDEST)
         self._folder = folder
         self._options = options
         self.metrics: dict[str, Any] = {}
@@ -110,6 +109,7 @@ class LightningCallback(Callback):
                 steps_in_epoch=self._planned_epoch_steps,
                 unfreezes=bool(finetuners),
             )
+        warn_if_older("Lightning", __version__, OLDEST)
         if self._rounds.steps.is_repeat:  # Checkpoints are due, and named, as at the last step.
             done = self._rounds.steps.done
             epochs = done // _steps_in_epoch(trainer) if math.isfinite(trainer.num_training_batches) else 0
@@ -117,13 +117,14 @@ class LightningCallback(Callback):
         self._losses = []
         self._global_step = trainer.global_step
         self._has_trained = False
-        if output := trial_output():
-            for checkpoint in _callbacks_of(trainer, callbacks.ModelCheckpoint):
-                checkpoint.dirpath = str(output.resolve() / Path(checkpoint.dirpath).name)
+        _choose_folders(trainer, self._rounds)
         _restore_callbacks(trainer, self._rounds, [*finetuners, *kept_objects(options.get("keep"))])
         _set_callbacks(trainer, [*_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
         if self._rounds.is_finished:
             _stop(trainer)
+        elif self._rounds.is_resumed:
+            with counters.at_stored_batch():
+                _end_stored_batch(trainer, self._rounds, counters)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """After a restart, unfreeze what was trained before it."""
@@ -210,7 +211,7 @@ class _AfterAll(Callback):
         self._counters = counters
 
     def on_train_epoch_start(self, *_: Any, **__: Any) -> None:
-        self._rounds.states.store()
+        self._rounds.states.note_owed(None)
         self._counters.begin_epoch()
 
     def on_train_batch_start(self, *_: Any, **__: Any) -> None:
@@ -231,6 +232,42 @@ class _AfterAll(Callback):
         del pl_module, stage
         _detach(trainer)
         self._rounds.finish()
+
+
+def _choose_folders(trainer: Trainer, rounds: TrainerRounds) -> None:
+    checkpoints = _callbacks_of(trainer, callbacks.ModelCheckpoint)
+    output = trial_output()
+    folders = {
+        folder: str(output.resolve() / Path(folder).name) if output else rounds.unshared_folder(folder)
+        for folder in dict.fromkeys(str(each.dirpath) for each in checkpoints)
+    }
+    for checkpoint in checkpoints:
+        checkpoint.dirpath = folders[str(checkpoint.dirpath)]
+
+
+def _end_stored_batch(trainer: Any, rounds: TrainerRounds, counters: Counters) -> None:
+    """After a restart, do what follows the batch that has ended the last round: validate, save, and step on a plateau.
+
+    Only Lightning's own callbacks are called, and only if their metric is there. Others may need the epoch's batches.
+    """
+    # Schedules are stored before the validation, so they lack its step even if it has taken place.
+    plateaus = {each.monitor for each in trainer.lr_scheduler_configs if each.reduce_on_plateau}
+    kinds = (callbacks.ModelCheckpoint, callbacks.EarlyStopping)
+    waiting = _callbacks_of(trainer, kinds) if rounds.owes_validation else []
+    if counters.is_validation_due and (waiting or plateaus):
+        with isolate_rng():
+            trainer.callback_metrics.update(logged_in_validation(trainer))
+    for each in waiting:
+        if each.monitor is not None and each.monitor not in trainer.callback_metrics:
+            continue
+        if isinstance(each, callbacks.ModelCheckpoint) and each.monitor is not None and not rounds.is_global:
+            continue
+        if counters.is_validation_due:
+            each.on_validation_end(trainer, trainer.lightning_module)
+        if counters.has_ended_epoch:
+            each.on_train_epoch_end(trainer, trainer.lightning_module)
+    if plateaus and plateaus <= trainer.callback_metrics.keys() and counters.has_ended_epoch:
+        trainer.fit_loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
 
 
 def _restore_callbacks(trainer: Any, rounds: TrainerRounds, kept: list[Any]) -> None:

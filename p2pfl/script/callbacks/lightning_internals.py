@@ -1,8 +1,10 @@
 """What `LightningCallback` needs of a `Trainer`, and Lightning has no public way to do."""
 
+import inspect
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from p2pfl.script.loaders.loader_place import Passes, fresh_draws_afterwards, set_generators, states_of_generators
@@ -26,6 +28,24 @@ class Counters:
 
         self._skipped: Mapping[str, Any] = {}
         """After a restart inside an epoch, the stored state, until that epoch has begun."""
+        self.is_validation_due = False
+        """After a restart, whether the trainer was to validate after the stored batch."""
+
+    @property
+    def has_ended_epoch(self) -> bool:
+        """After a restart, whether the stored batch was the last of its epoch."""
+        return self._trainer.global_step > 0 and not self._skipped and math.isfinite(self._trainer.num_training_batches)
+
+    @contextmanager
+    def at_stored_batch(self) -> Iterator[None]:
+        """After a restart, give the trainer the epoch of the stored batch, by which checkpoints are due and named."""
+        progress = self._trainer.fit_loop.epoch_progress
+        epochs = int(self.has_ended_epoch)
+        _count(-epochs, progress.total, progress.current)
+        try:
+            yield
+        finally:
+            _count(epochs, progress.total, progress.current)
 
     def begin_epoch(self) -> None:
         """Run `_begin_pass` in time. Lightning has no hook between the making of an iterator and its first batch."""
@@ -53,6 +73,8 @@ class Counters:
             state |= {"batches": trainer.fit_loop.epoch_loop.batch_idx + 1, "generators": self._generators}
             if hasattr(fetcher := trainer.fit_loop._data_fetcher, "iterator_wrapper"):  # A step may draw several.
                 state["fetched"] = fetcher.fetched
+        if _is_validation_due(trainer.fit_loop):
+            state["validates"] = True
         if self._finetuners:
             modules = trainer.lightning_module.named_modules()
             state["finetuners"] = [each.state_dict() for each in self._finetuners]
@@ -73,6 +95,7 @@ class Counters:
         for name in state.get("tracking", ()):  # Freezing a batch norm has switched its statistics off.
             self._trainer.lightning_module.get_submodule(name).track_running_stats = True
         self._skipped = state if "batches" in state else {}
+        self.is_validation_due = "validates" in state
 
     def _begin_pass(self, fetcher: Any) -> None:
         """Give the epoch an iterator whose order follows from `_generators`."""
@@ -99,6 +122,11 @@ class Counters:
             passes.skip_to(min(state.get("fetched", state["batches"]), most))
         progress = trainer.fit_loop.epoch_loop.batch_progress
         _count(min(state["batches"], most), progress.total, progress.current)
+
+
+def _is_validation_due(loop: Any) -> bool:
+    is_due = loop.epoch_loop._should_check_val_fx
+    return bool(is_due(loop._data_fetcher) if inspect.signature(is_due).parameters else is_due())  # as before 2.1
 
 
 def _count(count: int, *trackers: Any) -> None:

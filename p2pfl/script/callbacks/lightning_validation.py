@@ -24,7 +24,16 @@ _EXTREME = 'is logged with reduce_fx="max" or "min", which no sum gives; log a m
 
 
 def validate(trainer: Any) -> dict[str, Any]:
-    """Run the validation loop, and return what the module has logged, with `examples`.
+    """Run the validation loop, and return what the module has logged, with `examples`."""
+    sources = _Sources(trainer.fit_loop.epoch_loop.val_loop, trainer.lightning_module)
+    with sources.watching():
+        logged = logged_in_validation(trainer)
+    metrics = {name: sources.metric(name, value) for name, value in logged.items()}
+    return metrics | {EXAMPLES: CountedExamples(sources.examples)}
+
+
+def logged_in_validation(trainer: Any) -> dict[str, Any]:
+    """Run the validation loop, and return its part of `callback_metrics`.
 
     `Trainer.validate` would tear the training down. Callbacks, loggers and schedules see nothing of this pass.
     """
@@ -33,22 +42,18 @@ def validate(trainer: Any) -> dict[str, Any]:
     connector = type(trainer._logger_connector)(trainer)
     connector._callback_metrics.update(earlier)  # The module's hooks may read them.
     connector.log_metrics = lambda *_, **__: None
-    sources = _Sources(loop, trainer.lightning_module)
     with (
         replacing(trainer, callbacks=_ForOtherThreads(trainer.callbacks), _logger_connector=connector),
         replacing(trainer, state=copy.copy(trainer.state), _last_val_time=0.0),
         replacing(trainer.lightning_module, _current_fx_name=None),
         replacing(loop, _has_run=False, batch_progress=type(loop.batch_progress)()),
-        sources.watching(),
     ):
         trainer.validating = True
         try:
             loop.run()
         finally:
             connector.reset_results()
-    logged = {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
-    metrics = {name: sources.metric(name, value) for name, value in logged.items()}
-    return metrics | {EXAMPLES: CountedExamples(sources.examples)}
+    return {name: value for name, value in connector._callback_metrics.items() if value is not earlier.get(name)}
 
 
 class _ForOtherThreads(list[Any]):

@@ -12,6 +12,7 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
+from p2pfl.script.callbacks.folders import unshared_folder
 from p2pfl.script.callbacks.overwrite_watch import OverwriteWatch
 from p2pfl.script.callbacks.states import CallbackStates, Kind
 from p2pfl.script.joined import kept_objects, open_session
@@ -131,6 +132,20 @@ class TrainerRounds:
         """See `Joined.metrics`."""
         return self._session.evaluation.metrics
 
+    @property
+    def is_resumed(self) -> bool:
+        """At the start, whether a restart has come between two rounds of this script, which has steps left."""
+        return bool(self.steps.done) and not (self.is_finished or self.steps.is_repeat)
+
+    @property
+    def owes_validation(self) -> bool:
+        """After `restore`, whether the restart has kept the trainer from validating and saving the present model."""
+        return self.states.owed_step == self.steps.done
+
+    def unshared_folder(self, folder: str) -> str:
+        """See `folders.unshared_folder`."""
+        return unshared_folder(folder, self._session, self._lifetime.contexts)
+
     def restore(self, stateful: Mapping[str, Any], checkpoints: Iterable[Path], callbacks: Iterable[Any]) -> None:
         """Call `CallbackStates.restore`, and warn of a best value in other `callbacks` or anywhere in the script."""
         session = self._session
@@ -162,7 +177,7 @@ class TrainerRounds:
     def begin_batch(self) -> None:
         """Add the outer step, as the model is trained again. Warn if it has lost the global model since that came."""
         if self.has_average:
-            self.states.store()
+            self.states.note_owed(None)
             self.undo_train_mode()
             self._watch.warn_if_replaced(_REPLACED_IN_ROUND)
             self.steps.add_outer_step()
@@ -184,7 +199,7 @@ class TrainerRounds:
     def next_round(self, loss: float | None) -> None:
         """End the round, given its mean loss. Return when the model has the next average."""
         self._session.loss = loss
-        self.states.store()
+        self.states.note_owed(self.steps.done)
         self._load_evaluated_weights()
         self._watch.note_trained()
         self.steps.next_round()

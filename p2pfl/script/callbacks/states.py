@@ -55,12 +55,14 @@ class _Record:
         kinds: by path, those of the latest checkpoints.
         earlier: the checkpoints that were there before the job, and are still in their places.
         aside: the name of the folder into which they go.
+        owed_step: the step that has ended a round, until the trainer has validated and saved after it.
     """
 
     states: dict[str, bytes | None] = field(default_factory=dict)
     kinds: dict[str, Kind] = field(default_factory=dict)
     earlier: list[str] = field(default_factory=list)
     aside: str = ""
+    owed_step: int | None = None
 
 
 class CallbackStates:
@@ -100,6 +102,16 @@ class CallbackStates:
         """Return which weights a checkpoint has got, also before a restart; None if that is unknown."""
         return self._record.kinds.get(str(Path(path).absolute()))
 
+    @property
+    def owed_step(self) -> int | None:
+        """See `_Record`."""
+        return self._record.owed_step
+
+    def note_owed(self, step: int | None) -> None:
+        """Set `owed_step`, and store the states. A save also clears it, so that no model is saved twice."""
+        self._record = replace(self._record, owed_step=step)
+        self.store()
+
     def store(self) -> None:
         """Store the states if they have changed."""
         self._record = replace(self._record, states=self._states())
@@ -116,7 +128,8 @@ class CallbackStates:
         """
         self._move_aside(endangered)
         others = [each for each in self._record.kinds.items() if each[0] != str(path)]
-        after = replace(self._record, states=self._states(), kinds=dict([*others[-_MAX_FILES:], (str(path), kind)]))
+        kinds = dict([*others[-_MAX_FILES:], (str(path), kind)])
+        after = replace(self._record, states=self._states(), kinds=kinds, owed_step=None)
         self._write({"record": asdict(self._record), "after": asdict(after), "path": str(path), "mark": _mark(path)})
         yield
         self._record = after

@@ -1,0 +1,49 @@
+"""Keeps apart the checkpoints of members that follow a job in one working folder.
+
+Their scripts name the same folder, and each trainer would replace or delete the others' files. So the first to lock
+that folder keeps it, and each other one gets a folder inside, whose existence tells a restarted script where to go.
+"""
+
+import hashlib
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from p2pfl.node.disk.locks import NoLocks, try_process_lock
+from p2pfl.script.role import own_output
+from p2pfl.script.session import Session
+from p2pfl.script.warning import Mistake, warn
+
+SHARED_CHECKPOINTS = Mistake(
+    "shared-checkpoints",
+    "another script saves its checkpoints in {folder}, so this one's go into {own}",
+    "give each script its own folder, as with {{job.output}} among its arguments",
+    caller="p2pfl",
+)
+
+
+def unshared_folder(folder: str, session: Session, contexts: ExitStack) -> str:
+    """Return the folder for checkpoints, which is this script's until `contexts` closes. All ranks call it together."""
+    output = own_output()
+    own = folder if output is None else str(Path(folder, output.name))
+    is_shared = False
+    if session.is_first_rank and output is not None and _can_be_shared(folder, output):
+        is_shared = Path(own).is_dir() or not _lock(Path(folder), output.parent, contexts)
+        if is_shared:
+            Path(own).mkdir(parents=True, exist_ok=True)
+            warn(SHARED_CHECKPOINTS.format(folder=folder, own=own))
+    return own if session.at_any_rank(is_shared) else folder
+
+
+def _can_be_shared(folder: str, output: Path) -> bool:
+    return "://" not in folder and not Path(folder).resolve().is_relative_to(output.resolve())
+
+
+def _lock(folder: Path, outputs: Path, contexts: ExitStack) -> bool:
+    """Return False if another script has the folder. The lock is a file among the `outputs` of all members' jobs."""
+    path = outputs / f".checkpoints-{hashlib.sha256(os.fsencode(folder.resolve())).hexdigest()[:16]}"
+    with suppress(OSError, NoLocks):
+        if not try_process_lock(contexts.enter_context(path.open("ab")).fileno(), outputs):
+            return False
+        contexts.callback(path.unlink, missing_ok=True)
+    return True
