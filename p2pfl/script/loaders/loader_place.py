@@ -82,6 +82,11 @@ class Passes:
         return self._split.is_amid_step and not self.is_over
 
     @property
+    def drawn_steps(self) -> int | None:
+        """The steps of this pass so far, if each has a random number of batches."""
+        return self._split.steps if self._split.is_random else None
+
+    @property
     def workers_pass(self) -> object:
         """What persistent workers draw from. It is replaced whenever anybody begins a pass over their loader."""
         return getattr(getattr(_bare(self._loader), "_iterator", None), "_sampler_iter", None)
@@ -116,6 +121,10 @@ class Passes:
         self._drawn = 0
         self.is_over = False
 
+    def abandon(self) -> None:
+        """Note that the rest of this pass will not be drawn."""
+        self._split.abandon_pass()
+
     def place(self) -> Place:
         drawn = self._drawn if self.is_lasting else 0
         return Place(
@@ -127,8 +136,12 @@ class Passes:
             is_over=self.is_over,
         )
 
-    def go_to(self, place: Place, keep: Sequence[Any]) -> None:
-        """Go on from a stored place. A loader whose length has changed begins the next pass."""
+    def go_to(self, place: Place, keep: Sequence[Any], drawn_steps: int | None = None) -> None:
+        """Go on from a stored place. A loader whose length has changed begins the next pass.
+
+        Opacus draws samples and noise from one generator, so skipped samples split otherwise than they did. With
+        the place's `drawn_steps`, the pass still has as many steps as the budget was planned for.
+        """
         is_there = (self._epoch, self._drawn) == (place["epoch"], place["drawn"])
         if self._drawn and (is_there or self._is_restored_by(keep)):
             return
@@ -152,9 +165,15 @@ class Passes:
                 self._drawn = place["drawn"]
             else:
                 _set_workers(_bare(self._loader), are_running=self._had_workers)
+                self._split.abandon_pass()  # Starting the workers has prefetched batches.
                 set_generators(self._loader, self._generators)
             self._iterator = iter(self._loader)
-            self.skip_to(place["drawn"])
+            if drawn_steps is None:
+                self.skip_to(place["drawn"])
+                return
+            while self._split.steps < drawn_steps and not self.is_over:
+                self.skip_to(self._drawn + drawn_steps - self._split.steps)
+            self._drawn = place["drawn"]
 
     def _is_restored_by(self, keep: Sequence[Any]) -> bool:
         kept = {id(each) for each in keep if is_loader(each)}
@@ -193,6 +212,10 @@ class Passes:
             "federation.batches: the loader has no batch; check its dataset, and turn drop_last off if that is smaller "
             "than a batch"
         )
+
+
+def splits_at_random(loader: Iterable[Any]) -> bool:
+    return SplitBatches(parts_of(loader)).is_random
 
 
 def first_batches(loader: Iterable[Any], count: int) -> Iterator[Any]:

@@ -32,6 +32,7 @@ from p2pfl.script.loaders.loader_place import (
     length_of,
     set_generators,
     set_kept_generators,
+    splits_at_random,
     states_of_generators,
     states_of_kept_generators,
 )
@@ -50,6 +51,14 @@ _OTHER_THREAD = (
 _NO_BATCH = (
     "federation.epoch: the loader has a len of {length}, but gave no batch; give one that can be iterated in each epoch"
 )
+_RANK_RAN_OUT = (
+    "federation.epoch: the loader has a len of {length}, but gave only {drawn} batches at this rank, so the ranks "
+    "could not end their rounds together; correct its len, or {remedy}"
+)
+_RANKS_SPLIT = (
+    "federation.epoch: BatchMemoryManager splits each rank's Poisson samples otherwise, so the ranks could not end "
+    "their rounds together; leave it out, or {remedy}"
+)
 _WORKERS_RESET = (
     "federation.epoch: the loader was read between two rounds, which resets the pass of its persistent workers; give "
     "evaluate= a loader of its own"
@@ -63,7 +72,8 @@ _TWICE = (
 class _Stored(TypedDict):
     """The end of a round. `before` has the generators' states at the top of the script's loop, and `now` at the end.
 
-    `counted` has the `len` of the last finished pass, and the batches that it really had.
+    `counted` has the `len` of the last finished pass, and the batches that it really had. `drawn_steps` is that
+    of `Passes`.
     """
 
     round: int
@@ -72,6 +82,7 @@ class _Stored(TypedDict):
     now: dict[str, Any]
     order: NotRequired[int]
     counted: NotRequired[list[int]]
+    drawn_steps: NotRequired[int | None]
 
 
 class _Pass(Enum):
@@ -193,6 +204,8 @@ class Epochs:
             steps.add_outer_step()
             self._passes.begin_pass()
         yield from self._parts(epoch, cuts, accumulate, is_resumed=is_resumed)
+        if self._state is not _Pass.COMPLETE:
+            self._passes.abandon()
 
     def end(self) -> bool:
         """Carry out the script's `step()`. Return whether the model is as the peer has sent it."""
@@ -240,6 +253,7 @@ class Epochs:
         own = _Stored(round=self._steps.round or 0, place=self._passes.place(), before=self._before, now=now)
         own["order"] = self._order
         own["counted"] = self._counted
+        own["drawn_steps"] = self._passes.drawn_steps
         self._position.note_epoch(of_each_rank(own, self._session.ranks), is_inside=is_in_epoch)
 
     def _restore_generators(self) -> None:
@@ -269,6 +283,10 @@ class Epochs:
             has_batches = passes.drawn > first
             if not passes.drawn:
                 raise InvalidConfig(_NO_BATCH.format(length=passes.length))
+            if passes.is_over and not is_last and self._session.ranks is not None:
+                # Another rank may have more batches. It would wait for gradients, and this one for the round's end.
+                remedy = with_rounds(steps.total or 0)
+                raise InvalidConfig(_RANK_RAN_OUT.format(length=passes.length, drawn=passes.drawn, remedy=remedy))
             has_given_batch |= has_batches
             if passes.is_over and not has_given_batch and not isinstance(self._loader, OnePass):
                 # The script has come back behind the loader's end, and may fail after a pass without batches.
@@ -334,12 +352,15 @@ class Epochs:
     def _go_to(self, count: int, *, is_resumed: bool) -> None:
         """Go to the place after so many batches, with this epoch's shuffle."""
         if is_resumed and not 0 < self._passes.drawn <= count:
-            place = self._stored()["place"]
+            stored = self._stored()
+            place, drawn_steps = stored["place"], stored.get("drawn_steps")
             if count and place["length"] == self._passes.length:
-                if place["drawn"] > count:
+                # The round before this one may have gone past its cut, to finish a step.
+                if place["drawn"] > count and stored["round"] + 1 != self._steps.round:
                     place.update({"drawn": count, "is_over": False})
+                    drawn_steps = None
                 # A kept loader gets its state only before the script's first round.
-                self._passes.go_to(place, () if self._has_had_part else self._session.weights.keep)
+                self._passes.go_to(place, () if self._has_had_part else self._session.weights.keep, drawn_steps)
             else:
                 self._passes.begin_pass()
         self._passes.skip_to(count)
@@ -368,10 +389,13 @@ class Epochs:
                 f"federation.epoch: an epoch has {counted(whole_steps, 'step')} here, too few for {parts} rounds; "
                 f"use smaller batches, or {with_rounds(total * max(whole_steps, 1))}"
             )
+        if self._session.ranks is not None and splits_at_random(loader):
+            raise InvalidConfig(_RANKS_SPLIT.format(remedy=with_rounds(total)))
         self._counted = [] if self._position.epoch_places is None else self._stored().get("counted", [])
         if self._counted[:1] == [length]:
             length = max(self._counted[1], parts * accumulate)
-        return cuts_of_epoch(length, accumulate, self._session.plan)
+        shortest = min(map(int, of_each_rank(length, self._session.ranks)))  # All ranks end each round together.
+        return cuts_of_epoch(shortest, accumulate, self._session.plan)
 
     def _stored(self) -> _Stored:
         stored: _Stored = of_own_rank(self._position.epoch_places, self._session.ranks)

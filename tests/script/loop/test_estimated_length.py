@@ -10,13 +10,15 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, get_wor
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from tests.script.small_loop import network, own_folder, peer_of, train, with_optimizer  # noqa: F401
-from tests.script.stand_in import Crash
+from tests.script.stand_in import Crash, run_ranks, verify_success
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:.*fork:DeprecationWarning",
     "ignore:Length of IterableDataset",
     "ignore:.*set_vital",
     "ignore:This DataLoader",
+    "ignore:Secure RNG",
+    "ignore:Full backward hook",
 )
 
 
@@ -122,25 +124,26 @@ def test_an_evaluation_that_resets_persistent_workers_is_still_refused():
     assert len(peer.answers) == 1
 
 
-def with_opacus(peer, *, is_poisson, workers=0):
+def with_opacus(peer, *, is_poisson, seed=0, **options):
     """Run two epochs of six steps with 10 rows, in batches of up to 4. Return the rows of each step."""
     opacus = pytest.importorskip("opacus")
     from opacus.utils.batch_memory_manager import BatchMemoryManager
 
     model = network()
+    torch.manual_seed(seed)
     engine = opacus.PrivacyEngine()
     model, optimizer, loader = engine.make_private(
         module=model,
         optimizer=torch.optim.SGD(model.parameters(), 0.1),
-        data_loader=DataLoader(TensorDataset(torch.arange(60.0)), 10, num_workers=workers),
+        data_loader=DataLoader(TensorDataset(torch.arange(60.0)), 10, **options),
         noise_multiplier=1,
         max_grad_norm=1,
         poisson_sampling=is_poisson,
     )
     kept = {"steps": []}
     federation = p2pfl.join("bank", model, keep=[optimizer, engine.accountant, kept], total_steps=2)
-    for _ in federation:
-        with BatchMemoryManager(data_loader=loader, max_physical_batch_size=4, optimizer=optimizer) as split:
+    with BatchMemoryManager(data_loader=loader, max_physical_batch_size=4, optimizer=optimizer) as split:
+        for _ in federation:
             for (rows,) in federation.epoch(split):
                 if optimizer.params[0].summed_grad is None:
                     kept["steps"].append({"round": peer.numbers[0], "rows": []})
@@ -149,22 +152,65 @@ def with_opacus(peer, *, is_poisson, workers=0):
                 model(rows[:, None] * torch.ones(3)).square().mean().backward()
                 optimizer.step()
                 optimizer.zero_grad()
-        federation.step()
+            federation.step()
     return [step["rows"] for step in kept["steps"]]
 
 
+SAMPLES = [[*range(first, first + 10)] for first in range(0, 60, 10)]
+
+
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
-@pytest.mark.parametrize(("is_poisson", "workers"), [(False, 0), (False, 1), (True, 0)])
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1}, {"num_workers": 1, "persistent_workers": True}])
 @pytest.mark.parametrize("crash_before", [None, 1, 3, 5])
-def test_opacus_makes_each_step_from_one_whole_sample(crash_before, is_poisson, workers):
+def test_opacus_makes_each_step_from_one_whole_sample(crash_before, options):
     with peer_of(6, crash_before=crash_before).as_peer() as peer:
         if crash_before:
             with pytest.raises(Crash):
-                with_opacus(peer, is_poisson=is_poisson, workers=workers)
-        steps = with_opacus(peer, is_poisson=is_poisson, workers=workers)
-    if is_poisson:
-        assert len(steps) == 12
-        assert all(rows == sorted(set(rows)) for rows in steps)
-    else:
-        assert steps == [[*range(first, first + 10)] for first in range(0, 60, 10)] * 2
+                with_opacus(peer, is_poisson=False, **options)
+        assert with_opacus(peer, is_poisson=False, **options) == SAMPLES * 2
+
+
+@pytest.mark.long
+def test_an_epoch_that_the_job_has_left_leaves_no_signals_of_prefetched_batches():
+    with peer_of(6).as_peer() as peer:
+        peer.numbers = [0, 3, 4, 5]
+        assert with_opacus(peer, is_poisson=False, num_workers=1) == SAMPLES[:2] + SAMPLES
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_a_restart_changes_no_poisson_sample_and_adds_no_step(seed):
+    def steps():
+        return with_opacus(peer, is_poisson=True, seed=seed)
+
+    with peer_of(6).as_peer() as peer:
+        expected = steps()
+    assert len(expected) == 12
+    for round in range(1, 6):
+        with peer_of(6, crash_before=round).as_peer() as peer:
+            with pytest.raises(Crash):
+                steps()
+            assert steps() == expected
+
+
+def rank_with_own_stream(rank):
+    with peer_of(6).as_peer():
+        model, optimizer = with_optimizer()
+        federation, rounds = p2pfl.join("bank", model, total_steps=2), []
+        for _ in federation:
+            for _ in federation.epoch(DataLoader(Stream(9 + 6 * rank, length=12))):
+                rounds.append(federation._session.position.round)
+                train(model, optimizer)
+            federation.step()
+    # Under DDP's `join()`, only the last part may differ. Elsewhere one rank would wait for the other's gradients.
+    assert [rounds.count(round) for round in range(6)] == [4, 4, 1 + 6 * rank, 3, 3, 3 + 6 * rank]
+    with peer_of(6).as_peer() as peer, pytest.raises(InvalidConfig, match="only 5 batches at this rank"):
+        script(DataLoader(Stream(5, length=12)), peer)
+    with peer_of(6).as_peer() as peer, pytest.raises(InvalidConfig, match=r"BatchMemoryManager.*--rounds 2"):
+        with_opacus(peer, is_poisson=True)
+
+
+@pytest.mark.long
+def test_ranks_end_their_rounds_at_the_same_batch_or_are_refused(tmp_path):
+    pytest.importorskip("opacus")
+    verify_success(run_ranks(tmp_path, 2, rank_with_own_stream))
