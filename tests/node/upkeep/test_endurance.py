@@ -3,6 +3,7 @@
 P2PFL_ENDURANCE_JOBS sets the number of jobs, from 8. The figures are printed as a line of JSON; `pytest -s` shows it.
 """
 
+import ctypes
 import json
 import os
 import re
@@ -25,7 +26,7 @@ from tests.living import BANKS, Living, make_consortium, write_loans
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(4 * 3600),
-    pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads /proc"),
+    pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="reads /proc, and the counts of glibc 2.33"),
 ]
 
 JOBS = int(os.environ.get("P2PFL_ENDURANCE_JOBS", "200"))
@@ -40,6 +41,8 @@ ENTRIES_PER_JOB = 2 + 3 * len(MEMBERS)
 PER_JOB = {
     # The ledger's index: an id and a place for each entry; a key, an id, and a list with its items for the job.
     "blocks": 2 * ENTRIES_PER_JOB + 4,
+    # The index's tables, which are too large for Python's own allocator, and double as they fill.
+    "heap": 1300,
     # The index; what the guards need for a moment at each signature, which the allocator then keeps; and the
     # allocator's rounding, with the spare room of tables that have just doubled.
     "memory": 2600 + 1100 + 800,
@@ -47,29 +50,41 @@ PER_JOB = {
     # `ledger/index` has a row of 52 bytes for each entry, and a brief of the job.
     "disk": (720 + 52) * ENTRIES_PER_JOB + 1100 + 350,
 }
-"""What must stay of a job: blocks that Python has allocated, resident bytes, and bytes of files."""
+"""What must stay of a job: blocks of Python, bytes in use of malloc, resident bytes, and bytes of files."""
 NOISE = {
     # The ledger's 256 buckets fill, as do the caches of `isinstance`. A member may have up to four connections, of
     # 350 blocks each, and trio keeps a cancel scope until its deadline has passed.
     "blocks": 3000,
+    # Up to four further connections of 45 kB each, and tables of Python that double.
+    "heap": 300_000,
     # Stores that fill up to a limit: Python's free tuples, its cache of attribute names, untouched pages of glibc's
-    # heap, and the worker threads' heap. docs/design/consortium.md has the measurements.
+    # heap, and what the worker threads use. docs/design/consortium.md has the measurements.
     "memory": 740_000 + 260_000 + 800_000 + 250_000,
     # The terms of a training are longer, and new tables differ in size.
     "disk": 50_000,
 }
 """By how much a whole run may grow beyond that."""
 COUNTER = """
-import gc, os, signal, sys
+import ctypes, gc, os, signal, sys
+
+class Mallinfo(ctypes.Structure):
+    _fields_ = [
+        (name, ctypes.c_size_t)
+        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()
+    ]
+
+mallinfo = ctypes.CDLL(None).mallinfo2
+mallinfo.restype = Mallinfo
 
 def count_blocks(*_):
     gc.collect()
     sys._clear_type_cache()  # It keeps up to 4,096 strings that nothing else refers to.
-    os.write(2, b"live blocks: %d\\n" % sys.getallocatedblocks())
+    heap = mallinfo()
+    os.write(2, b"live blocks: %d, heap: %d\\n" % (sys.getallocatedblocks(), heap.uordblks + heap.hblkhd))
 
 signal.signal(signal.SIGUSR1, count_blocks)
 """
-"""The witness's `sitecustomize.py`. Unlike resident memory, this count has no steps that would hide a small leak."""
+"""The witness's `sitecustomize.py`. Unlike resident memory, these counts have no steps that hide a small leak."""
 LASTING = {"files", "options.json", "rows.json", "rows.sketch", "data.json", "begun", "cleaned"}
 
 
@@ -134,16 +149,19 @@ def counting_environment(folder):
     folder.mkdir()
     (folder / "sitecustomize.py").write_text(COUNTER)
     paths = [str(folder), *filter(None, [os.environ.get("PYTHONPATH")])]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+    # Threads that overlap, as on a busy machine, would each get a heap. A thread's cache of free chunks counts as used.
+    allocator = "glibc.malloc.arena_max=1:glibc.malloc.tcache_count=0"
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "GLIBC_TUNABLES": allocator}
 
 
-def live_blocks(banks):
+def live_memory(banks):
     def counts():
-        return re.findall(r"live blocks: (\d+)\n", banks.log(WITNESS))
+        return re.findall(r"live blocks: (\d+), heap: (\d+)\n", banks.log(WITNESS))
 
     earlier = len(counts())
     banks.processes[WITNESS].send_signal(signal.SIGUSR1)
-    return int(banks.until(lambda: counts()[earlier:], "the witness has counted its blocks")[0])
+    blocks, heap = banks.until(lambda: counts()[earlier:], "the witness has counted its blocks")[0]
+    return {"blocks": int(blocks), "heap": int(heap)}
 
 
 def test_three_peers_stay_up_and_flat(tmp_path):
@@ -166,7 +184,7 @@ def test_three_peers_stay_up_and_flat(tmp_path):
                 samples[number] = measure(banks)
                 # Only in the first sample and the last: to collect in between would hide garbage that piles up.
                 if number == PERIOD or number + PERIOD > JOBS:
-                    samples[number]["blocks"] = live_blocks(banks)
+                    samples[number] |= live_memory(banks)
                 print(json.dumps({"jobs": number, **samples[number]}), flush=True)  # noqa: T201
         for name in MEMBERS:
             assert [banks[name].job(job.id).view().result for job in jobs] == [job.view().result for job in jobs]
