@@ -248,6 +248,29 @@ def test_a_changed_tensor_moves_by_the_difference_and_keeps_its_zeros(new_job):
     assert begun[1][1::2] == pytest.approx((start - 0.1 * np.array(job.averages[0]))[1::2])
 
 
+@pytest.mark.parametrize("library", [torch, np])
+def test_pruned_weights_stay_zero_once_the_average_has_their_zeros_and_that_is_no_training(
+    new_job, monkeypatch, library
+):
+    def script():
+        for round in (federation := p2pfl.join(job.folder, model)):
+            begun.append(weight.flatten().tolist()[::2])
+            if round != 2:
+                weight[:] -= 0.1 * library.asarray(mask)
+            federation.step()
+            weight[:] *= library.asarray(mask)
+
+    mask = np.arange(12, dtype=np.float32).reshape(3, 4) % 2
+    monkeypatch.setitem(globals(), "OTHERS", OTHERS * mask.ravel())
+    job, model, begun = new_job("fedavgm"), network(), []
+    weight = model.weight.detach()
+    if library is np:
+        model = {"weight": (weight := weight.numpy())}
+    script()
+    assert begun[1:] == [[0] * 6] * 3
+    assert job.updates[2].moved is Moved.NOTHING
+
+
 def test_a_step_that_is_repeated_after_a_restart_leaves_the_average(new_job):
     def script(crash_at=None):
         model, state = network(), {"validated": 0}

@@ -65,6 +65,7 @@ class ArrayWeights:
         self._is_assigned = False
         self._last_optimizer: Any = None
         self._has_warned_of_keep = False
+        self._changed_after_step: set[str] = set()
 
     @property
     def is_trained_in_place(self) -> bool:
@@ -118,14 +119,16 @@ class ArrayWeights:
 
     def add_outer_step(self, average: Mapping[str, RawTensor], start: Mapping[str, RawTensor]) -> bool:
         """See `Weights.add_outer_step`."""
-        changed = {}
-        for key, raw in self.read(start.keys()).items():
-            if not are_equal(average[key], raw):
-                own = raw.numbers()
-                changed[key] = RawTensor.of(
-                    np.where(own == 0, own, own - average[key].numbers() + start[key].numbers())
-                )
-        self._holder.write({**start, **changed})
+        tensors = self.read(start.keys())
+        changed = {key for key, raw in tensors.items() if not are_equal(average[key], raw)}
+        self._changed_after_step |= changed
+        moved = {}
+        for key in tensors.keys() & self._changed_after_step:
+            own, new = tensors[key].numbers(), start[key].numbers()
+            if key in changed:
+                new = own - average[key].numbers() + new
+            moved[key] = RawTensor.of(np.where(own == 0, own, new))
+        self._holder.write({**start, **moved})
         return not changed
 
     def note_result(self) -> None:

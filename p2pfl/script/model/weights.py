@@ -76,6 +76,7 @@ class Weights(Protocol):
         """Move these tensors from the `average` that they were given to the `start`, by key.
 
         One that the script has changed meanwhile moves by the difference, except where it is 0, as after pruning.
+        It keeps its zeros in later rounds too: once all members have pruned, the mask no longer changes the average.
         Return whether none was changed.
         """
 

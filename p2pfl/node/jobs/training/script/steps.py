@@ -347,13 +347,21 @@ class ScriptSteps(LocalSteps):
 def _without_average(request: Train, answered: Mapping[str, RawTensor]) -> dict[str, RawTensor]:
     """Return the answered tensors, without those that are still the average. `_vector` then takes the start.
 
-    A script may have put a copy of the average back into its model. To undo the outer step is no training.
+    A script may have put a copy of the average back into its model, or have kept the average's zeros. To undo the
+    outer step is no training.
     """
-    untouched = set()
-    for name in answered.keys() & (request.start or {}).keys():
+    untouched, masked = set(), set()
+    starts = request.start or {}
+    is_idle = True
+    for name in answered.keys() & starts.keys():
         answer = tensor_of(answered[name])
-        if torch.equal(answer, tensor_of(request.tensors[name]).to(answer.dtype)):
+        average, start = (tensor_of(each[name]).to(answer.dtype) for each in (request.tensors, starts))
+        if torch.equal(answer, average):
             untouched.add(name)
+        elif is_idle := is_idle and torch.equal(answer, start * (average != 0)):
+            masked.add(name)
+    if is_idle:  # Otherwise a pruned layer that is frozen would lose its zeros.
+        untouched |= masked
     return {name: raw for name, raw in answered.items() if name not in untouched}
 
 
