@@ -141,7 +141,7 @@ def run(
 
     Without --config, this is a trial. It starts peers on this machine, with secure aggregation, and compares
     local-only, federated and centralized training. For that comparison, the script must train on
-    p2pfl.partition(dataset), and pass evaluate= to p2pfl.join.
+    p2pfl.partition(dataset), and pass evaluate= to p2pfl.join. With --sites, there is no centralized run.
 
     With --config, the script trains on your own data, in a job that you have approved.
     """

@@ -34,7 +34,7 @@ _ID_NAME = re.compile(
 )
 _RARE_LISTED = Mistake(
     "rare-category-listed",
-    f"fewer than {FEW_ROWS} rows have {{values}} in column {{column!r}}, which all whom you invite will see",
+    f"fewer than {FEW_ROWS} rows have {{values}} in column {{column!r}}, and all whom you invite see the job's list",
     "{advice}",
     CALLER,
 )
