@@ -6,13 +6,17 @@ of where its training begins gets the round's start at once.
 Invariant: the step is added before the round's update is sent, so that the update is measured from the start.
 """
 
+import json
 from collections.abc import Mapping
+from typing import Any
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Train
 from p2pfl.script.links.peer_link import Link
+from p2pfl.script.loaders.batches import of_each_rank
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.weights import Weights
+from p2pfl.script.window import Ranks
 
 
 class OuterStep:
@@ -22,17 +26,26 @@ class OuterStep:
         can_wait: whether the loop will call `add` before it trains in the next round.
     """
 
-    def __init__(self, link: Link, weights: Weights, watch: MistakeWatch) -> None:
+    def __init__(self, link: Link, weights: Weights, watch: MistakeWatch, ranks: Ranks | None) -> None:
         self._link = link
         self._weights = weights
         self._watch = watch
+        self._ranks = ranks
         self.can_wait = False
         self._due: tuple[Train, Mapping[str, str]] | None = None
+
+    def progress(self) -> dict[str, Any]:
+        """Return what must survive a restart, so that pruned weights stay 0."""
+        changed = self._weights.changed_after_step
+        return {"changed_after_step": sorted(changed)} if changed else {}
+
+    def restore(self, progress: Mapping[str, Any]) -> None:
+        self._weights.changed_after_step.update(progress.get("changed_after_step", ()))
 
     def expect(self, request: Train, key_of_name: Mapping[str, str]) -> None:
         """Note that the model has just got the tensors of this request."""
         self._due = (request, key_of_name) if request.has_start else None
-        if not self.can_wait:  # A new connection over ssh may have repeated an older answer.
+        if not self.can_wait:  # as at the script's start, or if a new connection over ssh has repeated an answer
             self.add()
 
     def forget(self) -> None:
@@ -58,4 +71,7 @@ class OuterStep:
         self._watch.before_outer_step()
         with self._watch.outer_step():
             self._link.load_start(request, move)
+        changed = self._weights.changed_after_step
+        # Ranks whose kept states differ could not be restarted in another number.
+        changed.update(*map(json.loads, of_each_rank(sorted(changed), self._ranks)))
         self._watch.after_outer_step(request, is_exact=all(are_exact))

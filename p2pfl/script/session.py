@@ -116,7 +116,7 @@ class Session:
         self._replaced = ReplacedBuffers()
         if has_summed:
             self._replaced.verify(self._read, link, self.terms)
-        self.outer_step = OuterStep(link, weights, self.watch)
+        self.outer_step = OuterStep(link, weights, self.watch, self._ranks)
 
     @property
     def training(self) -> TrainingTerms:
@@ -363,6 +363,7 @@ class Session:
         if request.kept:
             stored = self.weights.restore(bytes(request.kept))
             self.position.load_state_dict(stored)
+            self.outer_step.restore(stored)
             self.batches.restore(self.position.batch_places or ())
             if self._moments is not None:
                 self._moments.restore(stored)
@@ -440,7 +441,8 @@ class Session:
             total_steps=self.total_steps,
             own_statistics=self._statistics.is_wanted,
             described=self.described,
-            validates=self.outer_step.can_wait,
+            # After a restart, only the average shows which weights are pruned.
+            validates=self.outer_step.can_wait or not self.position.has_had_round,
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
@@ -461,9 +463,10 @@ class Session:
         self.watch.verify_constants(in_full=request.round == self.training.rounds - 1)
         names = [name for name in self._key_of_name if name not in self._constant_names]
         tensors = self._read(names)
+        progress = self.position.state_dict() | self.outer_step.progress()
         if self._moments is None or not request.moment_names:
-            return TrainAnswer(self.loss, tensors, self.weights.kept_state(self.position.state_dict()), steps)
-        kept = self.weights.kept_state(self.position.state_dict() | self._moments.progress())
+            return TrainAnswer(self.loss, tensors, self.weights.kept_state(progress), steps)
+        kept = self.weights.kept_state(progress | self._moments.progress())
         moments = self._moments.own([self._key_of_name[name] for name in request.moment_names])
         return TrainAnswer(self.loss, tensors, kept, steps, moments=moments)
 

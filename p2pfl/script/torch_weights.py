@@ -89,7 +89,7 @@ class TorchWeights:
         for kind, each in zip(self._kinds(), self._storables, strict=True):
             _verify_storable(kind, each)
         self._held = HeldWeights(model, keep)
-        self._changed_after_step: set[str] = set()
+        self.changed_after_step: set[str] = set()
         self.on_stored: Callable[[Sequence[Any]], None] = lambda _: None
         self._shapes: dict[str, tuple[int, ...]] = {}
         self._has_begun = False
@@ -140,8 +140,8 @@ class TorchWeights:
                     old, new = (shards.part_for(state[key], tensor_of(each[key])).to(own) for each in (average, start))
                     if not torch.equal(own, old):
                         is_exact = False
-                        self._changed_after_step.add(key)
-                    if key in self._changed_after_step:
+                        self.changed_after_step.add(key)
+                    if key in self.changed_after_step:
                         new = torch.where(own == 0, own, own - old + new)
                     own.copy_(new)
         return is_exact

@@ -2,6 +2,7 @@
 
 import copy
 import threading
+import warnings
 from unittest.mock import Mock
 
 import numpy as np
@@ -248,17 +249,22 @@ def test_a_changed_tensor_moves_by_the_difference_and_keeps_its_zeros(new_job):
     assert begun[1][1::2] == pytest.approx((start - 0.1 * np.array(job.averages[0]))[1::2])
 
 
+@pytest.mark.filterwarnings("ignore:.*has not changed in round 3")
+@pytest.mark.parametrize("crash_at", [None, 2])
 @pytest.mark.parametrize("library", [torch, np])
 def test_pruned_weights_stay_zero_once_the_average_has_their_zeros_and_that_is_no_training(
-    new_job, monkeypatch, library
+    new_job, monkeypatch, library, crash_at
 ):
-    def script():
-        for round in (federation := p2pfl.join(job.folder, model)):
-            begun.append(weight.flatten().tolist()[::2])
-            if round != 2:
-                weight[:] -= 0.1 * library.asarray(mask)
-            federation.step()
-            weight[:] *= library.asarray(mask)
+    def script(crash_at=None):
+        with p2pfl.join(job.folder, model) as federation:
+            for round in federation:
+                if round == crash_at:
+                    raise Crash
+                begun.append(weight.flatten().tolist()[::2])
+                if round != 2:
+                    weight[:] -= 0.1 * library.asarray(mask)
+                federation.step()
+                weight[:] *= library.asarray(mask)
 
     mask = np.arange(12, dtype=np.float32).reshape(3, 4) % 2
     monkeypatch.setitem(globals(), "OTHERS", OTHERS * mask.ravel())
@@ -266,9 +272,47 @@ def test_pruned_weights_stay_zero_once_the_average_has_their_zeros_and_that_is_n
     weight = model.weight.detach()
     if library is np:
         model = {"weight": (weight := weight.numpy())}
+    if crash_at:
+        with pytest.raises(Crash):
+            script(crash_at)
     script()
     assert begun[1:] == [[0] * 6] * 3
     assert job.updates[2].moved is Moved.NOTHING
+
+
+def between_a_trainers_rounds(folder, change):
+    """Call `change` with the weight and this member's own last values, and then save a checkpoint."""
+    model = network()
+    rounds = TrainerRounds(folder, model, [], ROUNDS, {})
+    while not rounds.is_finished:
+        rounds.begin_batch()
+        train(model)
+        own = model.weight.detach().clone()
+        rounds.steps.count()
+        rounds.next_round(None)
+        if not rounds.is_finished:
+            change(model.weight.data, own)
+            rounds.check_checkpoint()
+    rounds.finish()
+
+
+def prune(weight, _):
+    weight[weight.abs() < 0.5] = 0
+
+
+@pytest.mark.parametrize("change", [prune, lambda weight, _: weight.clamp_(-0.3, 0.4)], ids=["prune", "clamp"])
+def test_pruning_and_clamping_between_a_trainers_rounds_bring_no_warning(new_job, change):
+    with warnings.catch_warnings(record=True, action="always") as given:
+        between_a_trainers_rounds(new_job().folder, change)
+    assert [str(each.message) for each in given] == []
+
+
+@pytest.mark.parametrize("bound", [0.4, 9])
+def test_a_trainer_that_goes_back_to_its_own_weights_is_warned_even_if_it_clamps_them(new_job, bound):
+    with pytest.warns(p2pfl.ScriptWarning) as given:
+        between_a_trainers_rounds(new_job().folder, lambda weight, own: weight.copy_(own.clamp(-bound, bound)))
+    for text in ("in place of the global model", "has replaced the global model"):
+        assert any(text in str(each.message) for each in given)
 
 
 def test_a_step_that_is_repeated_after_a_restart_leaves_the_average(new_job):
@@ -289,6 +333,23 @@ def test_a_step_that_is_repeated_after_a_restart_leaves_the_average(new_job):
         script(crash_at=1)
     script()
     assert validated == [job.averages[round] for round in (0, 1, 1, 2, 3)]
+    assert job.sent == plain.sent
+
+
+def test_a_loop_that_gets_the_start_at_once_gets_the_same_after_a_restart(new_job):
+    def script(crash_at=None):
+        with p2pfl.join(job.folder, model := network(), total_steps=ROUNDS) as federation:
+            for step in range(federation.steps_done, ROUNDS):
+                if step == crash_at:
+                    raise Crash
+                train(model)
+                federation.step()
+
+    run(plain := new_job(), own_range)
+    job = new_job()
+    with pytest.raises(Crash):
+        script(crash_at=2)
+    script()
     assert job.sent == plain.sent
 
 

@@ -65,7 +65,7 @@ class ArrayWeights:
         self._is_assigned = False
         self._last_optimizer: Any = None
         self._has_warned_of_keep = False
-        self._changed_after_step: set[str] = set()
+        self.changed_after_step: set[str] = set()
 
     @property
     def is_trained_in_place(self) -> bool:
@@ -121,9 +121,9 @@ class ArrayWeights:
         """See `Weights.add_outer_step`."""
         tensors = self.read(start.keys())
         changed = {key for key, raw in tensors.items() if not are_equal(average[key], raw)}
-        self._changed_after_step |= changed
+        self.changed_after_step |= changed
         moved = {}
-        for key in tensors.keys() & self._changed_after_step:
+        for key in tensors.keys() & self.changed_after_step:
             own, new = tensors[key].numbers(), start[key].numbers()
             if key in changed:
                 new = own - average[key].numbers() + new

@@ -39,17 +39,32 @@ class OverwriteWatch:
         """Sample the global model that has just arrived."""
         self._average = self._samples(self._model.state_dict())
 
-    def warn_if_replaced(self, warning: Mistake, state: Mapping[str, Any] | None = None) -> None:
-        """Warn unless a `state_dict`, by default the model's, is still the global model."""
+    def warn_if_replaced(
+        self, warning: Mistake, state: Mapping[str, Any] | None = None, *, is_final: bool = False
+    ) -> None:
+        """Warn unless a `state_dict`, by default the model's, is still the global model.
+
+        It may be pruned or clamped, unless it `is_final`: the job's result will undo that.
+        """
         if warning in self._given:
             return
         now = self._samples(self._model.state_dict() if state is None else state)
-        if 0 < _FAR * _distance(self._trained, self._average) < _distance(now, self._average):
+        expected = self._average if is_final else _constrained_like(now, self._average)
+        if 0 < _FAR * _distance(self._trained, self._average) < _distance(now, expected):
             self._given.add(warning)
             warn(warning)
 
     def _samples(self, state: Mapping[str, Any]) -> _Samples:
         return {(key, shard_of(state[key]).shape): sample_of(state[key]) for key in self._keys if key in state}
+
+
+def _constrained_like(now: _Samples, average: _Samples) -> _Samples:
+    """Return the average with the zeros and within the range of each present tensor."""
+    return {
+        key: average[key].clamp(*own.aminmax()) * (own != 0)
+        for key, own in now.items()
+        if key in average and own.numel()
+    }
 
 
 def _distance(one: _Samples, other: _Samples) -> float:

@@ -220,7 +220,7 @@ class TrainerRounds:
         """
         self.states.store()
         if self.has_average and not has_loaded_checkpoint:
-            self._watch.warn_if_replaced(_REPLACED_AT_END)
+            self._watch.warn_if_replaced(_REPLACED_AT_END, is_final=True)
         if self.steps.round is not None:
             warn(_STOPPED_EARLY.format(round=round_text(self.steps.round), rounds=self._session.training.rounds))
         self._load_evaluated_weights()
