@@ -164,8 +164,7 @@ class Passes:
             if self._is_restored_by(keep):
                 self._drawn = place["drawn"]
             else:
-                _set_workers(_bare(self._loader), are_running=self._had_workers)
-                self._split.abandon_pass()  # Starting the workers has prefetched batches.
+                self._restore_workers()
                 set_generators(self._loader, self._generators)
             self._iterator = iter(self._loader)
             if drawn_steps is None:
@@ -174,6 +173,10 @@ class Passes:
             while self._split.steps < drawn_steps and not self.is_over:
                 self.skip_to(self._drawn + drawn_steps - self._split.steps)
             self._drawn = place["drawn"]
+
+    def _restore_workers(self) -> None:
+        _set_workers(_bare(self._loader), are_running=self._had_workers)
+        self._split.abandon_pass()  # Starting the workers has prefetched batches.
 
     def _is_restored_by(self, keep: Sequence[Any]) -> bool:
         kept = {id(each) for each in keep if is_loader(each)}

@@ -2,6 +2,8 @@
 
 from collections import Counter
 from contextlib import nullcontext
+from functools import partialmethod
+from itertools import islice
 
 import pytest
 import torch
@@ -170,11 +172,39 @@ def test_opacus_makes_each_step_from_one_whole_sample(crash_before, options):
         assert with_opacus(peer, is_poisson=False, **options) == SAMPLES * 2
 
 
-@pytest.mark.long
-def test_an_epoch_that_the_job_has_left_leaves_no_signals_of_prefetched_batches():
+class Prefetching:
+    """Stands in for a loader's workers. Like these, it asks the sampler two batches ahead."""
+
+    def __init__(self, loader):
+        self._reset(loader)
+
+    def _reset(self, loader):
+        self._loader = loader
+        self._indices = iter(loader.batch_sampler)
+        self._ahead = list(islice(self._indices, 2))
+
+    def __next__(self):
+        self._ahead += islice(self._indices, 1)
+        if not self._ahead:
+            raise StopIteration
+        return self._loader.dataset[self._ahead.pop(0)]
+
+
+@pytest.mark.parametrize("has_processes", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_an_epoch_that_the_job_has_left_leaves_no_signals_of_prefetched_batches(monkeypatch, has_processes):
+    if not has_processes:
+        monkeypatch.setattr(DataLoader, "_get_iterator", partialmethod(Prefetching))
     with peer_of(6).as_peer() as peer:
         peer.numbers = [0, 3, 4, 5]
         assert with_opacus(peer, is_poisson=False, num_workers=1) == SAMPLES[:2] + SAMPLES
+
+
+def test_persistent_workers_that_start_after_a_restart_leave_no_signals(monkeypatch):
+    monkeypatch.setattr(DataLoader, "_get_iterator", partialmethod(Prefetching))
+    with peer_of(6, crash_before=4).as_peer() as peer:
+        with pytest.raises(Crash):
+            with_opacus(peer, is_poisson=False, num_workers=1, persistent_workers=True)
+        assert with_opacus(peer, is_poisson=False, num_workers=1, persistent_workers=True) == SAMPLES * 2
 
 
 @pytest.mark.long
