@@ -41,6 +41,35 @@ def test_an_honest_script_is_not_blamed_although_it_returns_to_its_own_weights(s
     assert len(peer.answers) == 15
 
 
+def blamed_under_schedule(seed, rate, *, trains_alone):
+    """Return whether the first of three members with unequal steps is blamed in 15 rounds."""
+    random = np.random.default_rng(seed)
+    optima = random.normal(size=SIZE) + random.normal(size=(3, SIZE))
+    curvatures = random.uniform(0.1, 1, (3, SIZE))
+    average, trained = np.zeros(SIZE), np.zeros((3, SIZE))
+    watch = ProgressWatch()
+    for round in range(15):
+        trained[int(trains_alone) :] = average
+        trained += rate(round) * np.array([[0.6], [0.3], [0.1]]) * curvatures * (optima - trained)
+        before, after = ({"weights": raw_of(torch.tensor(each))} for each in (average, trained[0]))
+        watch.note_round(round, before, after, buffers=())
+        if watch.trains_alone:
+            return True
+        average = trained.mean(axis=0)
+    return False
+
+
+@pytest.mark.parametrize("trains_alone", [False, True])
+@pytest.mark.parametrize(
+    "rate",
+    [lambda round: np.cos(np.pi * round / 30) ** 2, lambda round: 1 - round / 15, lambda round: 0.7**round],
+    ids=["cosine", "linear", "exponential"],
+)
+def test_a_falling_learning_rate_neither_blames_a_script_nor_hides_its_fault(rate, trains_alone):
+    blamed = sum(blamed_under_schedule(seed, rate, trains_alone=trains_alone) for seed in range(5))
+    assert blamed >= 4 if trains_alone else blamed == 0
+
+
 @pytest.mark.parametrize(("numbers", "trains_alone"), [((0, 1, 2), True), ((0, 1, 3), False)])
 def test_only_rounds_in_a_row_count(numbers, trains_alone):
     watch = ProgressWatch()

@@ -141,7 +141,9 @@ def _follows_own_weights(moves: _Moves) -> bool:
     ends_near_old_weights = 0.02 * _length(moves.update) < _length(moves.own) < 0.9 * _length(moves.update)
     keeps_direction = _cosine(moves.own, moves.earlier_own) > 0.25
     ignores_others = _share_of_others(moves) < 0.1
-    if not (ends_near_old_weights and keeps_direction and ignores_others):
+    # A falling learning rate shortens honest updates. That is a steady move too, but back toward the average.
+    moves_away = _cosine(moves.own, moves.update) > 0.3
+    if not (ends_near_old_weights and keeps_direction and ignores_others and moves_away):
         return False
     # All that is also true of honest training whose result hardly depends on its start. But that neither moves faster
     # than the average, nor leaves the average's direction.
