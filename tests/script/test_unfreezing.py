@@ -42,15 +42,16 @@ def own_loop(model, epochs=iter):
 def hugging_face(model):
     transformers = pytest.importorskip("transformers")
 
-    class Unfreezing(transformers.TrainerCallback):
+    class Freezing(transformers.TrainerCallback):
         def on_train_begin(self, *_, **__):
             model[0].requires_grad_(False)
 
+    class ByEpoch(transformers.TrainerCallback):
         def on_epoch_begin(self, _, state, *__, **___):
             model.begin(state.global_step)
 
     arguments = transformers.TrainingArguments("out", num_train_epochs=4, save_strategy="no", use_cpu=True)
-    callbacks = [p2pfl.HuggingFaceCallback("bank"), Unfreezing()]
+    callbacks = [ByEpoch(), p2pfl.HuggingFaceCallback("bank"), Freezing()]
     transformers.Trainer(model, arguments, train_dataset=ROWS, callbacks=callbacks).train()
 
 
@@ -61,18 +62,19 @@ def lightning(model):
         def on_train_start(self):
             model[0].requires_grad_(False)
 
-        def on_train_epoch_start(self):
-            model.begin(self.current_epoch)
-
         def training_step(self, batch):
             return model(**batch)
 
         def configure_optimizers(self):
             return torch.optim.Adam(model.parameters(), 0.1)
 
+    class ByEpoch(library.Callback):
+        def on_train_epoch_start(self, trainer, _):
+            model.begin(trainer.current_epoch)
+
     module = Module()
     module._modules.update(model._modules)
-    callbacks = [p2pfl.LightningCallback("bank")]
+    callbacks = [ByEpoch(), p2pfl.LightningCallback("bank")]
     trainer = library.Trainer(max_epochs=4, logger=False, enable_checkpointing=False, callbacks=callbacks)
     trainer.fit(module, DataLoader(ROWS))
 

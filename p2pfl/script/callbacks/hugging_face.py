@@ -115,8 +115,7 @@ class HuggingFaceCallback(TrainerCallback):
         )
         warn_if_older("transformers", __version__, OLDEST)
         # A new list, because the trainer is iterating over the old one.
-        others = [each for each in handler.callbacks if not isinstance(each, _AfterAll)]
-        handler.callbacks = [*others, _AfterAll(self._rounds, trainer)]
+        handler.callbacks = [_BeforeAll(), *_scripts_callbacks(handler), _AfterAll(self._rounds, trainer)]
         args.output_dir = str(trial_output() or self._rounds.unshared_folder(str(args.output_dir)))
         self._rounds.restore(stateful_parts(trainer), checkpoints_of(trainer), stateless_callbacks(trainer))
         if args.save_strategy == "best":
@@ -128,10 +127,6 @@ class HuggingFaceCallback(TrainerCallback):
             _go_to_step(self._rounds.steps.done, trainer, parts["train_dataloader"])
         self._has_begun_after_last_round = self._rounds.is_finished
         control.should_training_stop = self._rounds.is_finished
-
-    def on_epoch_begin(self, *_: Any, **parts: Any) -> None:
-        """After a restart, unfreeze what was trained before it."""
-        unfreeze_again([parts["optimizer"]])
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         """Count the step. At the end of a round ask for a log, since only that tells a callback the loss."""
@@ -177,6 +172,17 @@ class HuggingFaceCallback(TrainerCallback):
         has_loaded_best = bool(args.load_best_model_at_end) and state.best_model_checkpoint is not None
         self._rounds.take_last_average(has_loaded_checkpoint=has_loaded_best)
         self.metrics = self._rounds.metrics
+
+
+def _scripts_callbacks(handler: Any) -> list[Any]:
+    return [each for each in handler.callbacks if not isinstance(each, _BeforeAll | _AfterAll)]
+
+
+class _BeforeAll(TrainerCallback):
+    """The first callback during `train`. After a restart it unfreezes, before others can freeze for the new epoch."""
+
+    def on_epoch_begin(self, *_: Any, **parts: Any) -> None:
+        unfreeze_again([parts["optimizer"]])
 
 
 class _AfterAll(TrainerCallback):
@@ -239,7 +245,7 @@ class _AfterAll(TrainerCallback):
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         del control
-        self._handler.callbacks = [each for each in self._handler.callbacks if each is not self]
+        self._handler.callbacks = _scripts_callbacks(self._handler)
         del self._trainer._determine_best_metric, self._trainer._save_checkpoint
         args.output_dir = self._output_dir  # After a trial, too, `save_model` writes where the script expects it.
         self._rounds.finish()

@@ -119,17 +119,12 @@ class LightningCallback(Callback):
         self._has_trained = False
         _choose_folders(trainer, self._rounds)
         _restore_callbacks(trainer, self._rounds, [*finetuners, *kept_objects(options.get("keep"))])
-        _set_callbacks(trainer, [*_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
+        _set_callbacks(trainer, [_BeforeAll(), *_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
         if self._rounds.is_finished:
             _stop(trainer)
         elif self._rounds.is_resumed:
             with counters.at_stored_batch():
                 _end_stored_batch(trainer, self._rounds, counters)
-
-    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """After a restart, unfreeze what was trained before it."""
-        del pl_module
-        unfreeze_again(trainer.optimizers)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any, **__: Any
@@ -201,6 +196,14 @@ class LightningCallback(Callback):
         actual = _steps_in_epoch(trainer)
         earlier = trainer.fit_loop.epoch_loop.batch_idx // trainer.accumulate_grad_batches
         return planned * (earlier + 1) // actual - planned * earlier // actual
+
+
+class _BeforeAll(Callback):
+    """The first callback during `fit`. After a restart it unfreezes, before others can freeze for the new epoch."""
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        del pl_module
+        unfreeze_again(trainer.optimizers)
 
 
 class _AfterAll(Callback):
@@ -291,7 +294,7 @@ def _restore_callbacks(trainer: Any, rounds: TrainerRounds, kept: list[Any]) -> 
 
 def _detach(trainer: Trainer) -> None:
     vars(trainer).pop("save_checkpoint", None)
-    _set_callbacks(trainer, [each for each in _callbacks_of(trainer) if not isinstance(each, _AfterAll)])
+    _set_callbacks(trainer, [each for each in _callbacks_of(trainer) if not isinstance(each, _BeforeAll | _AfterAll)])
 
 
 def _may_be_best(checkpoint: callbacks.ModelCheckpoint, rounds: TrainerRounds) -> bool:
