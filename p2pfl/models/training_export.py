@@ -197,6 +197,8 @@ def _save_pretrained(folder: Path, trained: TrainedModel) -> None:
             f"{folder}: the task's model wraps a model of transformers, so from_pretrained would miss its weights; "
             + _TO_FILE
         )
+    if transformer is None:  # What transformers has written cannot be told from an earlier export.
+        _verify_free(folder, "model.safetensors", carried_by(trained.task))
     write_files(carried_by(trained.task), folder)
     if transformer is None:
         note(model, carried={})  # The files are in the folder now, and need not be in the metadata, too.

@@ -19,12 +19,12 @@ from p2pfl.script.digests import digests_of
 from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
 from p2pfl.script.job_parameters import from_launcher, verify_received
 from p2pfl.script.links.opening import folder_and_job
-from p2pfl.script.links.peer_link import Link
+from p2pfl.script.links.peer_link import KeepsNotes, Link
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.own_loop import Loop
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.model.description import description_of
-from p2pfl.script.model.pretrained import pretrained_of
+from p2pfl.script.model.pretrained import following_configuration, pretrained_of
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples
 from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
@@ -186,12 +186,16 @@ def open_session(
         own_statistics=own_statistics,
         has_trainer=has_trainer,
     )
-    lifetime.at_success = session.end_report.send
+    lifetime.at_success.append(session.end_report.send)
     lifetime.contexts.enter_context(session)
     if same is None or same:
         session.described = digests_of(description_of(weights, session.personal_keys, tokenizer))
-    if pretrained := pretrained_of(weights.model, session.name_of_key, tokenizer, session.terms.base):
-        session.store_note(pretrained)
+    pretrained = pretrained_of(weights.model, session.name_of_key, tokenizer, session.terms.base)
+    if pretrained and isinstance(link, KeepsNotes):
+        link.store_note(pretrained)
+        renew = following_configuration(weights.model, pretrained, link.store_note)
+        lifetime.contexts.callback(renew)
+        lifetime.at_success.insert(0, renew)  # Scripts also set labels just before they save.
     if same is None:
         session.watch.look_at_inputs(fitted_for(member))
     return session

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,16 +17,19 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
+import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tasks.script import Tensors
 from p2pfl.models import training_export
 from p2pfl.node.disk.script_notes import Pretrained, decoded, encoded, read_note, write_note
 from p2pfl.script.links import peer_link
+from p2pfl.script.loop import lifetime
 from p2pfl.script.model.pretrained import pretrained_of
 from tests.docs.handbook import blocks_of
 from tests.environments import python_with
 from tests.living import Living, make_consortium
 from tests.released.answers import output
+from tests.script.stand_in import StandIn
 
 TOKENS = torch.tensor([[3, 1, 4, 1, 5]])
 CAUSAL, CLASSIFIER = transformers.AutoModelForCausalLM, transformers.AutoModelForSequenceClassification
@@ -146,6 +150,16 @@ def test_an_export_replaces_only_an_export(base, export, tmp_path):
     assert filecmp.cmp(folder / "model.safetensors", tmp_path / "base/model.safetensors", shallow=False)
 
 
+def test_a_script_without_a_note_does_not_replace_its_start_folder(base, tmp_path, monkeypatch):
+    monkeypatch.setattr(training_export, "metadata_of", lambda _: {"charter": "00"})
+    peer = SimpleNamespace(home=SimpleNamespace(run_path=tmp_path))
+    trained = SimpleNamespace(peer=peer, model=torch.nn.Linear(1, 1), task=SimpleNamespace(starts_from=base))
+    for _ in range(2):
+        training_export.save_for_torch(tmp_path / "exported", trained)
+    with pytest.raises(InvalidConfig, match="is not from an export"):
+        training_export.save_for_torch(Path(base), trained)
+
+
 def test_an_own_loop_gets_the_tokenizer_of_the_start_folder(base, export):
     Path(base, "tokenizer_config.json").write_text("{}")
     model = CAUSAL.from_pretrained(base, activation_function="relu")
@@ -163,6 +177,27 @@ def test_a_script_that_joins_after_the_end_leaves_the_configuration(base, tmp_pa
     link.note_end()
     link.store_note(late)
     assert read_note(tmp_path, Pretrained) == trained
+
+
+def test_the_configuration_follows_the_script_while_it_fits_the_tensors(base, export):
+    model = CLASSIFIER.from_pretrained(base)
+    peer, notes = StandIn(model, 1), []
+    peer.store_note = lambda note: isinstance(note, Pretrained) and notes.append(note)
+    with peer.as_peer():
+        with p2pfl.join("bank", model) as federation:
+            model.config.pad_token_id = 5
+            for _ in federation:
+                model.score.weight.data += 1
+        assert len(notes) == 2
+        (renew, _) = list(lifetime._latest.values())[-1].at_success
+        model.config.id2label = dict(enumerate("abc"))
+        renew()
+        assert len(notes) == 2
+        model.config.id2label = {0: "no", 1: "yes"}
+        lifetime._abandon_all()
+    loaded = CLASSIFIER.from_pretrained(export(model, note=replace(note_of(model), files=notes[-1].files)))
+    assert loaded.config.id2label == {0: "no", 1: "yes"}
+    assert loaded(TOKENS).logits.equal(model(TOKENS).logits)
 
 
 def test_a_model_that_would_load_wrongly_gets_no_folder(base):

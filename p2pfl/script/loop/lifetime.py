@@ -25,14 +25,14 @@ class Lifetime:
     Attributes:
         contexts: what `close` leaves. They get the script's error, which so reaches the other ranks.
         has_with: whether a `with` block closes it. Nothing else then does, so the script may catch an error and go on.
-        at_success: is called at the member's next `join` or the program's exit, unless an error was not caught.
+        at_success: are called at the member's next `join` or the program's exit, unless an error was not caught.
     """
 
     def __init__(self) -> None:
         self.contexts = ExitStack()
         self.has_with = False
         self.is_closed = False
-        self.at_success: Callable[[], None] = lambda: None
+        self.at_success: list[Callable[[], None]] = []
         self._earlier_error = _uncaught_error()
 
     def begin(self, member: Member) -> None:
@@ -63,7 +63,8 @@ class Lifetime:
 
     def conclude(self) -> None:
         if self.is_closed and _uncaught_error() is self._earlier_error:
-            self.at_success()
+            for each in self.at_success:
+                each()
 
     @contextmanager
     def closing_on_error(self) -> Iterator[None]:

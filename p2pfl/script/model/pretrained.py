@@ -5,8 +5,10 @@ configuration.
 """
 
 import copy
-from collections.abc import Collection, Mapping
+import weakref
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -61,6 +63,64 @@ def pretrained_of(
     return None
 
 
+def following_configuration(model: Any, note: Pretrained, store: Callable[[Pretrained], None]) -> Callable[[], None]:
+    """Return a function that stores the note again if the script has changed the configuration, such as `id2label`.
+
+    It does not keep the model alive. A change that gives other tensors than the job's is passed over.
+    """
+    from p2pfl.learning.loading.weights import unwrapped  # noqa: PLC0415 - imports torch
+
+    if note.weights != "model.safetensors":  # An adapter's folder has no configuration of the model.
+        return lambda: None
+    configuration = _Configuration(unwrapped(model))
+    shapes = configuration.shapes()
+
+    def renew() -> None:
+        nonlocal note
+        # As at `join`, transformers may refuse a configuration. And a link over ssh ends with the training.
+        with suppress(Exception), TemporaryDirectory(prefix="p2pfl-") as folder:
+            configuration.save(folder)
+            changed = replace(note, files=note.files | carried_in(Path(folder)))
+            if changed != note and configuration.shapes() == shapes:
+                store(changed)
+                note = changed
+
+    return renew
+
+
+class _Configuration:
+    """A transformer's present configuration, or its last known one if the model is gone."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = weakref.ref(model)
+        self._kind = next(each for each in type(model).__mro__ if not each.__name__.startswith("FSDP"))
+        self._dtype = str(model.dtype).removeprefix("torch.")
+        self._look()
+
+    def _look(self) -> None:
+        if (model := self._model()) is not None:  # The script may have assigned other objects.
+            self._config = model.config
+            self._generation = model.generation_config if model.can_generate() else None
+
+    def save(self, folder: str) -> None:
+        self._look()
+        config = copy.deepcopy(self._config)
+        config.architectures = [self._kind.__name__]
+        config.dtype = self._dtype
+        config.save_pretrained(folder)
+        if self._generation is not None:
+            self._generation.save_pretrained(folder)
+
+    def empty_model(self) -> Any:
+        import torch  # noqa: PLC0415 - other frameworks need no torch
+
+        with torch.random.fork_rng(devices=[]), torch.device("meta"):
+            return self._kind(copy.deepcopy(self._config))
+
+    def shapes(self) -> dict[str, Any]:
+        return {key: each.shape for key, each in self.empty_model().state_dict().items()}
+
+
 def _is_plain_weight(key: str, tensor: Any) -> bool:
     """Return whether a tensor is in use, and neither quantized nor sharded."""
     import torch  # noqa: PLC0415 - other frameworks need no torch
@@ -81,12 +141,7 @@ def _is_plain_transformer(model: Any) -> bool:
 def _save_transformer(model: Any, keys: list[str], folder: str) -> dict[str, str]:
     """Write the configuration, and return the key of each tensor to save, by its saved name."""
     _verify_layers(model, keys)
-    config = copy.deepcopy(model.config)
-    config.architectures = [type(model).__name__.removeprefix("FSDP")]
-    config.dtype = str(model.dtype).removeprefix("torch.")
-    config.save_pretrained(folder)
-    if model.can_generate():
-        model.generation_config.save_pretrained(folder)
+    _Configuration(model).save(folder)
     parameters = dict(model.named_parameters(remove_duplicate=False))
     tied = getattr(model, "all_tied_weights_keys", None) or {}
     copies = {key for key, source in tied.items() if key in parameters and parameters[key] is parameters.get(source)}
@@ -95,11 +150,7 @@ def _save_transformer(model: Any, keys: list[str], folder: str) -> dict[str, str
 
 def _verify_layers(model: Any, keys: list[str]) -> None:
     """Raise if the script has replaced or removed layers, which `from_pretrained` would fill with random weights."""
-    import torch  # noqa: PLC0415 - other frameworks need no torch
-
-    kind = next(each for each in type(model).__mro__ if not each.__name__.startswith("FSDP"))
-    with torch.random.fork_rng(devices=[]), torch.device("meta"):
-        built = kind(copy.deepcopy(model.config))
+    built = _Configuration(model).empty_model()
     expected = built.state_dict().keys()
     children = dict(built.named_children())  # A further one, such as the classifier of a loss, does no harm.
     if {key for key in keys if key in expected or key.partition(".")[0] in children} != expected:
