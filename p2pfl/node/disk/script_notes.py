@@ -46,10 +46,11 @@ class Length:
             return rounds
         if self.loop == "epochs":
             return round(rounds / self.steps) * self.steps
-        if self.loop == "steps":  # All members see the rounds, so keep only the first digit.
-            unit: int = 10 ** (len(str(self.steps)) - 1)
-            return self.steps // unit * unit
-        return self.steps
+        if self.loop == "rounds":
+            return self.steps
+        # The steps may count a dataset's batches, and all members see the rounds. So keep only the first digit.
+        unit: int = 10 ** (len(str(self.steps)) - 1)
+        return self.steps // unit * unit
 
 
 @dataclass(frozen=True)

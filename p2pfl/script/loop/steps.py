@@ -160,11 +160,12 @@ def _parts_of_step(session: Session, total: int) -> int:
         return 1
     who = "trainer" if session.plan.has_trainer else "script"
     plan = f"p2pfl.join: the {who} plans {counted(total, 'step')}, and the job has {counted(rounds, 'round')}"
-    fewer = f"give it more epochs or steps, or {with_rounds(total)} or fewer"
+    fitting = with_rounds(Length(total, _loop_at_join(session)).rounds_near(rounds))
+    fewer = f"give it more epochs or steps, or {fitting} or fewer"
     if session.plan.has_trainer:
         raise InvalidConfig(f"{plan}; {fewer}")
     if obstacle := _obstacle_to_parts(session):
-        raise InvalidConfig(f"{plan}, but with {obstacle} no round can end inside an epoch; {with_rounds(total)}")
+        raise InvalidConfig(f"{plan}, but with {obstacle} no round can end inside an epoch; {fitting}")
     if rounds % total:
         multiple = total * max(rounds // total, 2)
         raise InvalidConfig(f"{plan}; {fewer}, or for federation.epoch with a multiple such as {multiple}")

@@ -49,8 +49,14 @@ def test_a_length_knows_which_rounds_the_script_accepts(form):
         assert run(form, 3, noted.rounds_near(rounds))[0]
 
 
-def test_the_advice_does_not_show_a_trainers_steps():
-    assert Length(137, "steps").rounds_near(500) == 100
+@pytest.mark.parametrize(("has_trainer", "window"), [(True, 0), (False, 0), (False, 5)])
+def test_the_advice_does_not_show_the_steps(has_trainer, window):
+    notes = []
+    terms = {"training.rounds": 500, "training.window": window, "terms.charter.is_private_script": False}
+    session = Mock(store_note=notes.append, **terms, **{"plan.has_trainer": has_trainer})
+    with pytest.raises(InvalidConfig, match="--rounds 100"):
+        Steps(session, Mock(), 137)
+    assert notes[-1].rounds_near(500) == 100
 
 
 def ended_job(banks, tmp_path, length, outcome):
