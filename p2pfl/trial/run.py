@@ -530,7 +530,7 @@ class Trial:
         notes = {
             "graph": [] if gossip is None else gossip.notes(),
             "algorithm": self._algorithm_notes,
-            "categories": covering_notes(each for record in records for each in record.uncovered),
+            "categories": covering_notes((each for record in records for each in record.uncovered), self._folder),
             "took part": attendance.took_part,
             "training": attendance.notes,
             "steps": length_notes(lengths, by_site=bool(self._settings.sites)),

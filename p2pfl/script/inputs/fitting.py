@@ -27,7 +27,7 @@ from p2pfl.script.inputs.selection import (
 from p2pfl.script.inputs.steps import Branch, Layout, refused
 from p2pfl.script.inputs.table import Table, features_of
 from p2pfl.script.inputs.tally import Tally, tally
-from p2pfl.script.inputs.uncovered import Uncovered
+from p2pfl.script.inputs.uncovered import LONGEST_CODE, Uncovered
 from p2pfl.script.role import own_role
 from p2pfl.script.warning import Mistake, some, warn
 
@@ -193,7 +193,7 @@ class Fitting:
 
 
 def _cover_in_trial(table: Table, branch: Branch, listed: ListedBranch) -> str:
-    """With `--sites`, tell the trial which values its list lacks. Return the code that names them, if it ends here."""
+    """With `--sites`, tell the trial which values its list lacks. If it ends here, return any short code for them."""
     role = own_role()
     if role is None or not role.site:
         return ""
@@ -202,7 +202,8 @@ def _cover_in_trial(table: Table, branch: Branch, listed: ListedBranch) -> str:
         return ""
     uncovered = Uncovered.of(listed, unlisted, is_label=branch.is_label)
     role.tell("uncovered", encoder=asdict(uncovered))
-    return "" if branch.tolerates_unknown else uncovered.code()
+    code = uncovered.code()
+    return "" if branch.tolerates_unknown or len(code) > LONGEST_CODE else code
 
 
 def _suits(feature: Feature, branch: Branch) -> bool:

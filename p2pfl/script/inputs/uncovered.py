@@ -3,10 +3,14 @@
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from p2pfl.core.inputs import ListedBranch
 from p2pfl.script.warning import some
+
+LONGEST_CODE = 300
+"""The most characters of code that a message shows."""
 
 
 @dataclass
@@ -37,17 +41,22 @@ class Uncovered:
         return f"p2pfl.fit(LabelEncoder(), {lists[0]})" if self.is_label else f"categories=[{', '.join(lists)}]"
 
 
-def covering_notes(of_sites: Iterable[Uncovered]) -> list[str]:
-    """Return a line for each encoder, with the argument that covers all sites."""
+def covering_notes(of_sites: Iterable[Uncovered], folder: Path) -> list[str]:
+    """Return a line for each encoder, with the argument that covers all sites. A long one is written into `folder`."""
     merged: dict[tuple[str, ...], Uncovered] = {}
     for each in of_sites:
         so_far = merged.setdefault(tuple(each.columns), Uncovered(each.columns, [[] for _ in each.columns], False))
         for values, further in zip(so_far.values, each.values, strict=True):
             values.extend(further)
-    return [
-        f"To cover all sites, give the encoder of {some([repr(name) for name in each.columns])} {each.code()}."
-        for each in merged.values()
-    ]
+    notes = []
+    for number, each in enumerate(merged.values(), 1):
+        code = each.code()
+        if len(code) > LONGEST_CODE:
+            file = folder / f"categories-{number}.txt"
+            file.write_text(f"{code}\n", "utf-8")
+            code = f"the argument in {file}"
+        notes.append(f"To cover all sites, give the encoder of {some([repr(name) for name in each.columns])} {code}.")
+    return notes
 
 
 def _plain(value: Any) -> Any:

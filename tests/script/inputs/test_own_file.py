@@ -230,9 +230,18 @@ def test_an_invalid_list_is_refused(old, new):
         parse_inputs(list_for(usual(), A).content().replace(old, new, 1), "inputs.json")
 
 
-def test_the_advised_categories_cover_all_sites():
+def test_the_advised_categories_cover_all_sites(tmp_path):
     tables = [A, with_gaps(B, "ward", "icu"), with_gaps(B, "ward")]
     listed = list_for(usual(), A).transformers[0].branches[1]
-    (note,) = covering_notes(Uncovered.of(listed, [[value]], is_label=False) for value in ("icu", np.nan))
+    (note,) = covering_notes([Uncovered.of(listed, [[value]], is_label=False) for value in ("icu", np.nan)], tmp_path)
     encoder = eval(f"OneHotEncoder({note[note.index('categories=') : -1]})")  # noqa: S307 - as a user would paste it
     assert not fit_together(encoder, [table[["ward"]] for table in tables]).warnings
+
+
+def test_many_advised_categories_go_to_a_file(tmp_path):
+    wards = [f"病区 {number}" for number in range(250)]
+    sites = [Uncovered(["ward"], [each], is_label=False) for each in (wards[:200], wards[100:])]
+    (note,) = covering_notes(sites, tmp_path)
+    (file,) = tmp_path.iterdir()
+    assert note.endswith(f"'ward' the argument in {file}.")
+    assert eval(f"OneHotEncoder({file.read_text('utf-8')})").categories == [wards]  # noqa: S307 - as a user pastes it
