@@ -28,6 +28,7 @@ from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.dense.mixing import Mixing, Schedule
 from p2pfl.lab.dense.sampling import Batches, Sampler, derived
 from p2pfl.lab.dense.statistics import Statistics
+from p2pfl.lab.exchange.matrices import Relabeled
 from p2pfl.lab.results.curves import Curve, StoppingRule
 from p2pfl.lab.results.measuring import ModelEvaluator
 from p2pfl.lab.results.observing import Observer
@@ -115,7 +116,9 @@ class _Pairs:
         self._seed = seed
         self._evaluated = evaluated
         peers = scenario.peers
-        topology = setup.schedule(derived(seed, "topology", scenario.averaging.topology_seed) % 2**31)
+        topology: Schedule = setup.schedule(derived(seed, "topology", scenario.averaging.topology_seed) % 2**31)
+        if scenario.site_names:
+            topology = Relabeled(topology, setup.places(seed))
         self._neighbors = _verified_neighbors(scenario, setup, topology)
         self._neighbor_draws = [stream(seed, f"pairs/{peer}") for peer in range(peers)]
 

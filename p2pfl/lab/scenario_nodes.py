@@ -21,7 +21,8 @@ logger = logging.getLogger(__name__)
 def places_of(scenario: Scenario, seed: int) -> NDArray[np.int64]:
     """Return each peer's place in the topology, int64 [n].
 
-    A site is at the node that has its name. Otherwise a peer's place is its number, or random if some peers attack.
+    A site is at the node that has its name. Otherwise places are random if some peers attack, or else follow the
+    sites' names, as in a real job, or the peers' numbers.
 
     Raises:
         InvalidConfig: sites and nodes have different names.
@@ -33,7 +34,7 @@ def places_of(scenario: Scenario, seed: int) -> NDArray[np.int64]:
         place_of = {node: place for place, node in enumerate(nodes)}
         return np.array([place_of[node] for node in _of_each_site(sites, nodes, "node of the graph")])
     if not scenario.attackers.among(peers):
-        return np.arange(peers)
+        return np.argsort(sorted(range(peers), key=sites.__getitem__)) if sites else np.arange(peers)
     return np.random.RandomState(derived(seed, "attackers") % 2**32).permutation(peers)
 
 

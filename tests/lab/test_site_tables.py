@@ -54,6 +54,10 @@ def test_the_index_of_pandas_names_sites_only_if_it_is_text(tmp_path, text, capl
     assert not caplog.text
 
 
+def test_a_name_may_begin_like_a_summary(tmp_path):
+    assert sites_in(tmp_path, "site,latency\nTotal,1 ms\nMax Planck,2 ms\n")[1].name == "Max Planck"
+
+
 def test_a_table_without_names_numbers_its_sites(tmp_path):
     assert sites_in(tmp_path, "step_seconds\n0.5\n20 ms\n0.1\n")[1] == Site("peer-1", step_seconds=0.02)
 
@@ -78,6 +82,10 @@ def test_a_table_without_names_numbers_its_sites(tmp_path):
         ("site,up,upload\na,1 Mbps,1 Mbps\nb,1 Mbps,1 Mbps\n", "both give upload"),
         ("site,latency\nNorth,1 ms\nb,1 ms\nnorth,2 ms\n", "'north' is in rows 1 and 3"),
         ("site,latency\na,1 ms\n,2 ms\nc,3 ms\n", "row 2 has no name"),
+        *(
+            (f"site,latency\na,1 ms\nb,3 ms\n{name},2 ms\n", "looks like a summary")
+            for name in ("Average", "TOTAL:", "Avg.", "Mean (2 sites)", "合计", "Total général")
+        ),
         ("site,latency\na,1 ms\n", "has 1 rows"),
         ("site\n" + "a\n" * (MAX_SITES + 1), "from 2 to 10,000"),
     ],

@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.lab import Site, open_runs
+from p2pfl.lab import Site, asynchronous, open_runs
 from p2pfl.lab.results.comparison import compare
 from p2pfl.lab.results.labels import labels_of
 from p2pfl.lab.settings.ineffective import ineffective
@@ -71,6 +71,26 @@ def test_a_name_ties_a_row_to_its_node_and_its_examples(consortium, tmp_path, en
         star = {end for link in RING if owner in link for end in link}
         assert float(model) == pytest.approx(np.mean([3.0 ** OWNERS.index(name) for name in star]), rel=1e-4)
     assert "random places" not in caplog.text
+
+
+@pytest.mark.parametrize(("engine", "algorithm"), [("dense", "d-psgd"), ("simnet", "d-psgd"), ("simnet", "ad-psgd")])
+def test_a_ring_seats_sites_by_name_as_a_real_job_does(consortium, engine, algorithm, monkeypatch):
+    names = list("cebad")
+    neighbors = [{"b", "d"}, {"d", "a"}, {"a", "c"}, {"e", "b"}, {"c", "e"}]
+    found, models = [], []
+    verified = asynchronous._verified_neighbors
+    monkeypatch.setattr(asynchronous, "_verified_neighbors", lambda *given: found.extend(verified(*given)) or found)
+    training = {"rounds": 1, "local_steps": 1, "learning_rate": 1.0, "algorithm": algorithm}
+    values = {"averaging": {"topology": "ring"}, "training": training, "engine": engine}
+    simulate(consortium(list(map(Site, names)), names, **values), observe=lambda state: models.append(state.models + 0))
+    if algorithm == "ad-psgd":
+        assert [{names[peer] for peer in each} for each in found] == neighbors
+    else:
+        means = [
+            np.mean([3.0 ** names.index(each) for each in {own, *near}])
+            for own, near in zip(names, neighbors, strict=True)
+        ]
+        assert models[-1].flatten().tolist() == pytest.approx(means, rel=1e-4)
 
 
 def test_names_that_differ_are_refused(consortium):

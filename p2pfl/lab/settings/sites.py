@@ -24,7 +24,7 @@ from p2pfl.tables.arrow import is_numeric
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.faults import quoted
 from p2pfl.tables.matching import folded, plain_text
-from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.missing import ALL_MISSING, FIGURES, TOTALS
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.shape_faults import shape_faults
 
@@ -45,6 +45,7 @@ _HEADERS = {
 }
 """How each column may be named, as a regular expression."""
 _HINTS = ("upload", "download", "latency", "step", "bandwidth", "speed", "delay", "ping", "rtt", "time")
+_SUMMARIES = TOTALS | FIGURES | {"avg", "median", "min", "minimum", "max", "maximum", "overall", "all", "all sites"}
 _KNOWN = "site, upload, download, latency and step_seconds"
 
 
@@ -184,6 +185,8 @@ def _names(file: Columns, header: str | None) -> list[str]:
             raise ValueError(f"row {row} has no name in the column {quoted(header)}; add one")
         if (first := rows.setdefault(folded(name), row)) != row:
             raise ValueError(f"the site {quoted(name)} is in rows {first} and {row}; remove or rename one")
+    if re.split(r"[(:.]| (?:of|over|per) ", folded(names[-1]))[0].strip() in _SUMMARIES:
+        raise ValueError(f"the last row, {quoted(names[-1])}, looks like a summary; remove it, or rename the site")
     return names
 
 
