@@ -20,12 +20,14 @@ class MemberWork:
     Attributes:
         label: its name in the user's graph, or else its own.
         steps: those of each round; 0 if its framework does not tell.
-        evaluation_steps: how many steps take as long as its evaluations in an average round.
+        evaluation_steps: how many steps take as long as one of its evaluations.
+        evaluations: how many it makes in an average round.
     """
 
     label: str
     steps: list[int]
     evaluation_steps: float
+    evaluations: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -59,17 +61,16 @@ def workload_of(terms: "Terms", records: Mapping[str, "Record"], labels: Mapping
         first = next(iter(records.values()))
         halved = halved * first.halved_rounds // max(first.rounds - 1, first.halved_rounds, 1)
     members = {
-        name: MemberWork(labels[name], record.steps_by_round, _evaluation_steps(record))
-        for name, record in records.items()
+        name: MemberWork(labels[name], record.steps_by_round, *_evaluations(record)) for name, record in records.items()
     }
     return Workload(values, halved, members)
 
 
-def _evaluation_steps(record: "Record") -> float:
+def _evaluations(record: "Record") -> tuple[float, float]:
     # Copies share their cores, so their seconds mean little. But that slows steps and evaluations alike.
     if not (record.evaluation_seconds and record.training_seconds):
-        return 0.0
+        return 0.0, 0.0
     rounds = zip(record.training_seconds, record.steps_by_round, strict=True)
     step_seconds = statistics.median(seconds / (steps or 1) for seconds, steps in rounds)
     per_round = min(1.0, len(record.evaluation_seconds) / len(record.training_seconds))
-    return per_round * statistics.median(record.evaluation_seconds) / step_seconds
+    return statistics.median(record.evaluation_seconds) / step_seconds, per_round

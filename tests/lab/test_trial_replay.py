@@ -68,6 +68,8 @@ def test_the_command_ranks_by_time_and_puts_a_trial_that_misses_the_target_last(
     rows = [line.split() for line in printed.out.splitlines()[3:6]]
     assert [row[:2] for row in rows] == [["short", "95"], ["long", "90"], ["never", "not"]]
     assert "accuracy, as the sites' mean, is at least 0.9" in printed.out
+    assert (rows[0][2], rows[1][2]) == ("5", "50"), "the steps of a round"
+    assert "The best value of never is 0.5." in printed.out
     stored = json.loads(Path("runs/comparison/trials.json").read_text())["estimates"]
     assert stored[1]["seconds"] - stored[0]["seconds"] == pytest.approx(90 * 1.0 - 95 * 0.1, rel=0.03)
 
@@ -82,6 +84,53 @@ def test_the_default_target_is_one_that_all_reach_also_for_a_loss():
     comparison = compare_trials([trial("good"), trial("poor", top=0.5)], table(), "loss")
     assert comparison.target.level == 0.5
     assert [(each.trial, each.rounds) for each in comparison.estimates] == [("good", 50), ("poor", 100)]
+
+
+@pytest.mark.parametrize(("top", "has_reached"), [(float(np.float32(0.9)), True), (0.899999, False)])
+def test_nine_of_ten_in_float32_reach_ninety_percent(top, has_reached):
+    assert estimate(trial(top=top), table(), target=0.9).has_reached == has_reached
+
+
+def test_the_noise_in_timing_an_evaluation_does_not_rank_trials():
+    trials = [trial("more", steps=11, evaluation=3.0), trial("fewer", evaluation=5.0), trial("none", steps=20)]
+    comparison = compare_trials(trials, table())
+    steps = {each.trial: each.seconds * each.training_share / 100 / 0.02 for each in comparison.estimates}
+    assert steps == pytest.approx({"fewer": 14, "more": 15, "none": 20})
+    assert (list(steps), comparison.warnings) == (["fewer", "more", "none"], [])
+
+
+def test_trials_whose_steps_differ_in_kind_are_warned_of_and_keep_their_evaluations():
+    private = {"privacy": {"examples": {"epsilon": 100.0, "noise": 2.0, "clip": 1.0, "rate": 0.01}}}
+    trials = [trial("plain", rounds=5, evaluation=4.0), trial("private", rounds=5, evaluation=0.1, terms=private)]
+    comparison = compare_trials(trials, table())
+    assert ["a site has one step_seconds" in each for each in comparison.warnings] == [True]
+    assert [each.seconds * each.training_share for each in comparison.estimates] == pytest.approx([1.01, 1.4])
+
+
+def test_a_site_without_a_peer_is_warned_of():
+    (warning,) = compare_trials([trial(sites=["a", "b", "d"])], table(4)).warnings
+    assert "has no peer for c," in warning
+
+
+@pytest.mark.parametrize(("target", "models"), [(0.9, 9 / 4), (1.0, 9 / 4 + 1)])
+def test_the_last_round_of_a_job_with_parts_sends_the_whole_model(target, models):
+    folder = trial(values=LARGE, rounds=10, terms={"averaging": {"random_parts": 4}})
+    assert estimate(folder, table(), target=target).bytes == pytest.approx(5 * 4 * LARGE * models, rel=0.01)
+
+
+@pytest.mark.parametrize("masks", ["on", "off"])
+def test_the_last_metric_of_a_graph_without_a_last_sum_waits_for_its_settling(masks):
+    terms = {"averaging": {"topology": "ring", "masks": masks, "last_sum": False}}
+    folder = trial(values=LARGE, rounds=5, peers=4, terms=terms)
+    early, unsettled = (estimate(folder, table(4), target=target) for target in (0.8, 1.0))
+    result = folder / "comparison.json"
+    graph = {"distances": {"federated": {"rounds": [0, 1, 2, 3, 4, 20]}}}
+    result.write_text(json.dumps(json.loads(result.read_text()) | {"graph": graph}))
+    settled = estimate(folder, table(4), target=1.0)
+    to_neighbors = 15 * 2 * 4 * LARGE
+    assert settled.bytes - unsettled.bytes == pytest.approx(4 * to_neighbors, rel=0.01)
+    assert settled.seconds - unsettled.seconds == pytest.approx(to_neighbors / 10e6 / 0.8, rel=0.05)
+    assert estimate(folder, table(4), target=0.8) == early
 
 
 def test_only_the_steps_and_evaluations_before_the_target_count():
@@ -216,5 +265,5 @@ def test_a_workload_has_what_is_averaged_and_the_share_of_rounds_that_were_halve
     )
     workload = workload_of(terms, {"peer-0": record}, {"peer-0": "north"})
     assert (workload.values, workload.halved_values) == (4100, 2048)
-    assert workload.members == {"peer-0": MemberWork("north", [4] * 5, pytest.approx(6 / 5))}
+    assert workload.members == {"peer-0": MemberWork("north", [4] * 5, 6.0, 1 / 5)}
     assert workload_of(replace(terms, constants=["w"]), {"peer-0": record}, {"peer-0": "north"}).values == 4

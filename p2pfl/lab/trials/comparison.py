@@ -1,6 +1,7 @@
 """Ranks trials by what they would need at real sites to reach a level of a metric."""
 
 import math
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,6 +24,8 @@ MESSAGES_IN_TURN = 14
 """About how many messages of a sum follow each other, each of which a site's latency delays."""
 ALIKE = 0.05
 """Times of sites or of trials that differ by less than this share count as equal."""
+_ROUNDING = 2.0**-23
+"""A metric may miss its target by this share: 9 of 10 is 0.89999998 in float32."""
 _MANY_VALUES = 1_000_000
 
 
@@ -37,10 +40,17 @@ class Target:
 
     def reached_after(self, trial: StoredTrial) -> int | None:
         """Return after how many rounds a trial's metric first has this level; None if it never does."""
-        curve = (trial.shared if self.is_shared else trial.means)[self.metric]
         sign = -1 if self.less_is_better else 1
-        reached = [rounds for rounds, value in curve.items() if sign * value >= sign * self.level]
+        least = sign * self.level - _ROUNDING * abs(self.level)
+        reached = [rounds for rounds, value in self._curve(trial).items() if sign * value >= least]
         return min(*reached, trial.rounds) if reached else None
+
+    def best_of(self, trial: StoredTrial) -> float:
+        """Return the best value of a trial's metric."""
+        return (min if self.less_is_better else max)(self._curve(trial).values())
+
+    def _curve(self, trial: StoredTrial) -> dict[int, float]:
+        return (trial.shared if self.is_shared else trial.means)[self.metric]
 
 
 @dataclass(frozen=True)
@@ -48,6 +58,7 @@ class Estimate:
     """What a trial needs at the sites to reach the target; if it does not, what all its rounds take.
 
     Attributes:
+        steps: the most that a member makes in an average round.
         bytes: what all members send together.
         training_share: the share of the time in which the slowest member trains and evaluates.
         pace_sites: the sites that the others wait for; none if most are alike.
@@ -58,6 +69,7 @@ class Estimate:
     trial: str
     has_reached: bool
     rounds: int
+    steps: float
     seconds: float
     bytes: float
     training_share: float
@@ -103,9 +115,21 @@ def compare_trials(
     goal = _target(trials, metric, mode, target, notes)
     sites = read_sites(table)
     seatings = [_completed(trial.seated(sites, table), table, notes) for trial in trials]
+    if len(set(map(_kind_of_step, trials))) > 1:
+        warnings.append(
+            "these trials differ in their model or in DP-SGD, but a site has one step_seconds; if their steps take "
+            "other times, compare each trial with a table of its own, and the same --target"
+        )
     estimates = []
-    for trial, seated in zip(trials, seatings, strict=True):
+    for trial, seated in zip(_with_common_evaluations(trials, seatings), seatings, strict=True):
         rounds = trial.rounds if goal is None else goal.reached_after(trial)
+        if goal is not None and rounds is None:
+            notes.append(f"The best value of {trial.folder} is {goal.best_of(trial):.6g}.")
+        if absent := sorted({site.name for site in sites} - {site.name for site in seated}):
+            warnings.append(
+                f"{trial.folder}: has no peer for {printable(', '.join(absent))}, so its figures are those of the "
+                "other sites; name all in the trial's --sites or graph"
+            )
         replayed = replay(trial, seated, rounds or trial.rounds)
         estimates.append(_estimate(trial, seated, rounds, replayed, notes))
         warnings += [f"{trial.folder}: {doubt}" for doubt in _doubts(trial, seated, rounds or trial.rounds, replayed)]
@@ -114,6 +138,31 @@ def compare_trials(
     if x == "seconds" and len(times) > 1 and times[1] <= (1 + ALIKE) * times[0]:
         notes.append("The first two are too close for this model to tell which is faster.")
     return TrialComparison(goal, estimates, list(dict.fromkeys(notes)), warnings)
+
+
+def _kind_of_step(trial: StoredTrial) -> tuple[int, bool]:
+    return trial.charter.model.parameters, trial.charter.example_budget is not None
+
+
+def _with_common_evaluations(trials: Sequence[StoredTrial], seatings: Sequence[Sequence[Site]]) -> list[StoredTrial]:
+    """Give a site's evaluation one length in all trials with alike steps.
+
+    Two trials of one script measure lengths that are 40 % apart, and that noise would decide their ranks.
+    """
+    measured: dict[tuple[object, str], list[float]] = {}
+    for trial, sites in zip(trials, seatings, strict=True):
+        for member, site in zip(trial.members, sites, strict=True):
+            if member.evaluation_steps and any(member.steps):
+                measured.setdefault((_kind_of_step(trial), site.name), []).append(member.evaluation_steps)
+    evened = []
+    for trial, sites in zip(trials, seatings, strict=True):
+        members = dict(trial.workload.members)
+        for name, member, site in zip(trial.charter.names(), trial.members, sites, strict=True):
+            if member.evaluation_steps and any(member.steps):
+                common = statistics.median(measured[_kind_of_step(trial), site.name])
+                members[name] = replace(member, evaluation_steps=common)
+        evened.append(replace(trial, workload=replace(trial.workload, members=members)))
+    return evened
 
 
 def _target(
@@ -201,6 +250,7 @@ def _estimate(
         trial=str(trial.folder),
         has_reached=reached_after is not None,
         rounds=rounds,
+        steps=max(statistics.fmean(member.steps[:rounds] or [0]) for member in trial.members),
         seconds=replayed.seconds,
         bytes=float(replayed.sent.sum()),
         training_share=float(replayed.training.max() / replayed.seconds),

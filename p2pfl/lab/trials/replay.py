@@ -88,15 +88,35 @@ def replay(trial: StoredTrial, sites: Sequence[Site], rounds: int) -> Replayed:
         RoundFailed: real peers would fail there.
     """
     charter = trial.charter
-    first_of_all = charter.rounds - 1 if charter.join_round is None else charter.join_round
-    if not (charter.averaging.is_graph and charter.has_last_sum and rounds > first_of_all):
-        return _replay_alike(trial, charter, sites, range(rounds))
-    # A graph's job ends in one group.
-    averaging = charter.averaging.model_copy(update={"topology": "groups", "group_size": len(sites), "halved": None})
-    joined = _replay_alike(
-        trial, charter.model_copy(update={"averaging": averaging}), sites, range(first_of_all, rounds)
-    )
-    return _replay_alike(trial, charter, sites, range(first_of_all)) + joined if first_of_all else joined
+    parts = []
+    first = 0
+    for end, changes in _phases(charter, len(sites)):
+        if span := range(first, min(end, rounds)):
+            training = training_seconds(trial, sites, span)
+            parts.append(_replay_alike(trial, _with(charter, changes), sites, training, len(span)))
+        first = end
+    if trial.settling and rounds == charter.rounds:
+        gossip = _with(charter, {"masks": "off"})
+        gossip = gossip.model_copy(update={"training": gossip.training.model_copy(update={"rounds": trial.settling})})
+        parts.append(_replay_alike(trial, gossip, sites, np.zeros(len(sites)), trial.settling))
+    return sum(parts[1:], parts[0])
+
+
+def _phases(charter: Charter, members: int) -> list[tuple[int, dict[str, object]]]:
+    """Return the spans of alike rounds: the round before which each ends, and how it changes `averaging`."""
+    last = charter.rounds - 1
+    if charter.averaging.is_graph and charter.has_last_sum:
+        one_group: dict[str, object] = {"topology": "groups", "group_size": members, "halved": None}
+        return [(last if charter.join_round is None else charter.join_round, {}), (charter.rounds, one_group)]
+    if charter.averaging.parts_key:  # The last round averages the whole model.
+        return [(last, {}), (charter.rounds, {"parts": None, "random_parts": None})]
+    return [(charter.rounds, {})]
+
+
+def _with(charter: Charter, averaging: dict[str, object]) -> Charter:
+    if not averaging:
+        return charter
+    return charter.model_copy(update={"averaging": charter.averaging.model_copy(update=averaging)})
 
 
 def training_seconds(trial: StoredTrial, sites: Sequence[Site], rounds: range) -> BySite:
@@ -104,16 +124,16 @@ def training_seconds(trial: StoredTrial, sites: Sequence[Site], rounds: range) -
     steps = []
     for member in trial.members:
         made = member.steps[rounds.start : rounds.stop] or member.steps or [0]  # A star's last steps can be left out.
-        steps.append(statistics.fmean(each or 1 for each in made) + member.evaluation_steps)
+        steps.append(statistics.fmean(each or 1 for each in made) + member.evaluations * member.evaluation_steps)
     seconds: BySite = np.array(steps) * np.array([site.step_seconds for site in sites])
     return seconds
 
 
-def _replay_alike(trial: StoredTrial, charter: Charter, sites: Sequence[Site], rounds: range) -> Replayed:
-    """Return what these rounds of a trial take, if all are like the first ones of a charter."""
-    training = training_seconds(trial, sites, rounds)
+def _replay_alike(
+    trial: StoredTrial, charter: Charter, sites: Sequence[Site], training: BySite, count: int
+) -> Replayed:
+    """Return what `count` rounds take, if all are like the first ones of a charter, with these seconds of training."""
     run = partial(_run, trial, charter, sites, training)
-    count = len(rounds)
     draws: list[Stars] = []
     if charter.averaging.is_graph and charter.averaging.masks == "on":
         plan = GroupPlan.for_peer(charter, charter.roster()[0])

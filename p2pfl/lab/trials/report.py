@@ -28,13 +28,18 @@ def comparison_lines(comparison: TrialComparison) -> list[str]:
     columns = {
         "trial": [printable(each.trial) for each in estimates],
         "rounds": [str(each.rounds) if each.has_reached else f"not in {each.rounds}" for each in estimates],
+        "steps": [f"{each.steps:.0f}" if each.steps else "?" for each in estimates],
         "time": [_at_least(each) + _time_text(each.seconds) for each in estimates],
         "in 16 bits": list(map(_in_16_bits, estimates)),
         "traffic": [_at_least(each) + size_text(each.bytes) for each in estimates],
         "training": [f"{100 * each.training_share:.0f} %" for each in estimates],
         "pace set by": list(map(_pace_text, estimates)),
     }
-    notes = [*comparison.notes, "Traffic is what all sites send. Training is the slowest site's share of the time."]
+    notes = [
+        *comparison.notes,
+        "Steps are the trial's in a round. If a round is an epoch, a site with more data makes more.",
+        "Traffic is what all sites send. Training is the slowest site's share of the time.",
+    ]
     if any(columns["in 16 bits"]):
         notes.append("Where transfers take most of the time, a job gets 16 bits with --set averaging.bits=16.")
     else:

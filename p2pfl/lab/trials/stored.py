@@ -26,6 +26,7 @@ class StoredTrial:
     Attributes:
         means: the federated metrics, as the mean over the members.
         shared: those over all members' examples; empty if the trial shared none.
+        settling: the rounds of plain gossip that end a graph's job without a last sum. The last metrics follow them.
     """
 
     folder: Path
@@ -33,6 +34,7 @@ class StoredTrial:
     workload: Workload
     means: Curves
     shared: Curves
+    settling: int = 0
 
     @property
     def members(self) -> list[MemberWork]:
@@ -105,11 +107,16 @@ def _open(folder: Path) -> StoredTrial:
         stored = values["workload"]
         members = {name: MemberWork(**stored["members"][name]) for name in charter.names()}
         workload = Workload(int(stored["values"]), int(stored["halved_values"]), members)
-        return StoredTrial(
-            folder, charter, workload, _curves(values["metrics"]["federated"]), _curves(values["shared"])
-        )
+        means = _curves(values["metrics"]["federated"])
+        return StoredTrial(folder, charter, workload, means, _curves(values["shared"]), _settling(charter, values))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise InvalidConfig(f"{path}: is damaged, or belongs to another charter; run the trial again") from error
+
+
+def _settling(charter: Charter, values: dict[str, Any]) -> int:
+    if charter.has_last_sum or not values.get("graph"):
+        return 0
+    return max(0, max(map(int, values["graph"]["distances"]["federated"]["rounds"]), default=0) - charter.rounds)
 
 
 def _curves(stored: dict[str, Any] | None) -> Curves:
