@@ -74,7 +74,7 @@ class Uploader:
         self.sent = 0
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
-        cut = Compute(("cut",), lambda: None, self.chunk.nbytes, is_sent=True)
+        cut = Compute("cut", lambda: None, self.chunk.nbytes, is_sent=True)
         self.links += isinstance(input, LinkUp)
         if isinstance(input, LinkUp) and self.links == len(self.neighbors):
             return [cut]
