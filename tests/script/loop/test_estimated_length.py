@@ -95,7 +95,7 @@ LOADERS = {
 
 
 @pytest.mark.filterwarnings("ignore:.*no batch was left", "ignore:.*naively fast-forwarding")
-@pytest.mark.long_except("too many", "too few", "ends with a round")
+@pytest.mark.long_except("too few")
 @pytest.mark.parametrize("kind", LOADERS)
 def test_a_restart_changes_no_batch(kind):
     make = LOADERS[kind]
