@@ -1,9 +1,15 @@
 """A restart never makes a trainer's saved files worse, and gives it each row once."""
 
+import errno
+import fcntl
+import importlib
 import json
+import os
 import subprocess
 import sys
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,8 +18,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
+from p2pfl.core.errors import RoundFailed
 from p2pfl.node.disk.run_files import CALLBACKS_FILE
-from p2pfl.script.callbacks import states
+from p2pfl.script.callbacks import lightning_internals, states
+from p2pfl.script.callbacks.folders import unshared_folder
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.callbacks.versions import warn_if_older
 from p2pfl.script.loop import lifetime
@@ -249,6 +257,30 @@ def test_members_that_follow_in_one_folder_keep_their_checkpoints_apart(request,
     assert [each.name for each in Path("saved").iterdir()] == ["b-job"]
     assert {each.name for each in Path("saved/b-job").iterdir()} == expected
     assert not list(Path("runs").iterdir())
+
+
+@pytest.mark.filterwarnings("ignore:.*another script saves")
+@pytest.mark.parametrize("has_locks", [True, False])
+def test_a_folder_stays_a_members_through_a_crash_but_not_into_the_next_job(monkeypatch, has_locks):
+    def refuse(*_):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    def folder_of(output, *, crashes=False):
+        monkeypatch.setenv(SERIES_OUTPUT, str(Path("runs", output).absolute()))
+        with suppress(Crash), ExitStack() as contexts:
+            folder = unshared_folder("saved", SimpleNamespace(is_first_rank=True, at_any_rank=bool), contexts)
+            if crashes:
+                raise Crash
+        return folder
+
+    if not has_locks:
+        monkeypatch.setattr(fcntl, "lockf", refuse)
+    Path("runs").mkdir()
+    assert folder_of("bank-a-1", crashes=True) == "saved"
+    assert folder_of("bank-b-1") == "saved/bank-b-1"
+    assert folder_of("bank-a-1", crashes=True) == "saved"
+    assert [folder_of(each) for each in ("bank-a-2", "bank-b-3")] == ["saved", "saved"]
+    assert not list(Path("runs").glob(".*-[23]"))
 
 
 @pytest.mark.long
@@ -495,3 +527,44 @@ def on_ranks(rank):
 @pytest.mark.long
 def test_all_ranks_get_the_states_of_the_first(tmp_path):
     verify_success(run_ranks(tmp_path, 2, on_ranks))
+
+
+def restart_on_ranks(rank, library):
+    # Both libraries look for the variables of torchrun, although the ranks are connected already.
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
+    os.environ[SERIES_OUTPUT] = str(Path("runs/b-job").absolute())
+    module = importlib.import_module(library)
+    lightning_internals._is_validation_due = lambda _: rank == 0  # as if only this rank's clock had run out
+
+    def best_score():
+        if library == "transformers":
+            return train(module, per_device_train_batch_size=4, save_total_limit=2).best_metric
+        best = module.callbacks.ModelCheckpoint("saved", "best", "loss")
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau
+        fit(module, [best], None, plateau, strategy="ddp", devices=2, use_distributed_sampler=False)
+        return float(best.best_model_score)
+
+    with new_peer(crash_before=3):
+        with pytest.raises((Crash, RoundFailed)):
+            best_score()
+        lifetime._abandon_all()
+        assert best_score() == pytest.approx(0.1)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("library", ["lightning.pytorch", "transformers"])
+def test_all_ranks_make_up_for_a_validation_and_leave_a_taken_folder(tmp_path, monkeypatch, library):
+    pytest.importorskip(library)
+    Path("runs").mkdir()
+    monkeypatch.setenv(SERIES_OUTPUT, str(tmp_path / "runs/a-earlier"))
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", HOLDS_FOLDER], text=True, **pipes) as other:
+        assert other.stdout.readline() == "saved\n"
+        verify_success(run_ranks(tmp_path, 2, restart_on_ranks, library))
+        other.kill()
+    assert [each.name for each in Path("saved").iterdir()] == ["b-job"]
+    if library == "transformers":
+        assert loss_of(load_file("saved/b-job/checkpoint-6/model.safetensors")["w"]) == 0.1
+    else:
+        assert saved_losses() == {"best.ckpt": 0.1}

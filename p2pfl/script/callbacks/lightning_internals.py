@@ -38,7 +38,12 @@ class Counters:
 
     @contextmanager
     def at_stored_batch(self) -> Iterator[None]:
-        """After a restart, give the trainer the epoch of the stored batch, by which checkpoints are due and named."""
+        """After a restart, give the trainer the epoch of the stored batch, by which checkpoints are due and named.
+
+        All ranks enter together, and then agree on `is_validation_due`.
+        """
+        # Under a `val_check_interval` in seconds, each rank has asked its own clock. One that validates alone hangs.
+        self.is_validation_due = self._trainer.strategy.reduce_boolean_decision(self.is_validation_due, all=False)
         progress = self._trainer.fit_loop.epoch_progress
         epochs = int(self.has_ended_epoch)
         _count(-epochs, progress.total, progress.current)
