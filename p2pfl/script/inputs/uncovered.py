@@ -55,6 +55,8 @@ def covering_notes(of_sites: Iterable[Uncovered], folder: Path) -> list[str]:
             file = folder / f"categories-{number}.txt"
             file.write_text(f"{code}\n", "utf-8")
             code = f"the argument in {file}"
+        else:
+            code = f"the argument {code}"
         notes.append(f"To cover all sites, give the encoder of {some([repr(name) for name in each.columns])} {code}.")
     return notes
 
