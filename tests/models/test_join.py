@@ -261,7 +261,7 @@ def test_three_scripts_train_while_one_is_killed_and_started_again(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.filterwarnings("ignore:.*beyond this member's norm bound")  # The script here does not train.
+@pytest.mark.filterwarnings("ignore:.*beyond this member's norm bound")  # The script here hardly trains.
 def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_path):
     pytest.importorskip("lightning")
     model = runpy.run_path(str(LOOPS / "with_lightning.py"))["Digits"]()
@@ -278,12 +278,10 @@ def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_pat
             [started(stack, tmp_path, LOOPS / "with_lightning.py", index) for index in (1, 2)],
             process_state(),
         )
-        with (
-            pytest.warns(UserWarning, match="has not changed in round 1"),
-            p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}, compare_code=False) as federation,
-        ):
+        with p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}, compare_code=False) as federation:
             for _ in federation:
                 assert process_state() == before
+                model.layers[0].bias.data += 1e-3  # Beside an idle member, the other two would get no average.
         assert min(accuracies(scripts)) > 0.7
     events = [entry.event for entry in open_run(folders[0]).peers[0].entries]
     assert [event.metrics for event in events if isinstance(event, Evaluated)][-1] == {"answer": 42}
