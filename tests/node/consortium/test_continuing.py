@@ -217,7 +217,8 @@ def test_the_advised_command_goes_on_with_those_who_remain(banks, tmp_path, p2pf
             assert "add --topology groups" in p2pfl(*shlex.split(command)[:-2], code=2)
         p2pfl(*shlex.split(command))
         charter = banks[A].jobs()[0].terms().charter
-        assert (charter.names(), charter.averaging.topology, charter.rounds) == (invited, topology, 20 - done)
+        # No script has told its length here, so the rounds stay. test_script_length.py has the other cases.
+        assert (charter.names(), charter.averaging.topology, charter.rounds) == (invited, topology, 20)
 
 
 def test_cleaning_spares_the_layers_that_an_open_job_takes_from_before_a_skipped_one(banks, with_heads):
