@@ -3,11 +3,13 @@
 import multiprocessing
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -21,6 +23,13 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script import frameworks
 from p2pfl.script.links import callback_states, peer_link
 from p2pfl.script.links.ranks import meeting
+
+with_library = pytest.mark.filterwarnings(
+    "ignore::DeprecationWarning",
+    "ignore::FutureWarning",
+    "ignore:.*pin_memory",
+    "ignore:.*does not have many workers",
+)
 
 
 class Crash(Exception):
@@ -175,3 +184,16 @@ def _rank(path, rank, size, function, arguments):
 
 def verify_success(ends):
     assert [code for code, _ in ends] == [0] * len(ends), "\n".join(text for _, text in ends)
+
+
+def in_threads(size, function):
+    """Call `function(group)` in so many ranks; return each one's result or exception."""
+    store = dist.HashStore()
+
+    def rank_of(rank):
+        with meeting.connected_ranks(store, rank, size) as group:
+            return function(group)
+
+    with ThreadPoolExecutor(size) as pool:
+        futures = [pool.submit(rank_of, rank) for rank in range(size)]
+        return [future.exception() or future.result() for future in futures]

@@ -26,10 +26,8 @@ from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.remote import link as remote
 from p2pfl.script.torch_weights import TorchWeights
 from tests.models.joining import banks
-from tests.script.links.test_ranks import in_threads
 from tests.script.pipes import Pipes
-from tests.script.stand_in import Crash, run_ranks, verify_success
-from tests.script.test_trainers import with_library
+from tests.script.stand_in import Crash, in_threads, run_ranks, verify_success, with_library
 
 ROUNDS = 4
 INPUTS = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))

@@ -17,14 +17,7 @@ from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.loop import lifetime
 from p2pfl.script.role import SERIES_OUTPUT
 from tests.models.members import EXAMPLES
-from tests.script.stand_in import Crash, ResumableStandIn, StandIn, run_ranks, verify_success
-
-with_library = pytest.mark.filterwarnings(
-    "ignore::DeprecationWarning",
-    "ignore::FutureWarning",
-    "ignore:.*pin_memory",
-    "ignore:.*does not have many workers",
-)
+from tests.script.stand_in import Crash, ResumableStandIn, StandIn, run_ranks, verify_success, with_library
 
 
 def shrunk(name, trained):

@@ -6,8 +6,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
-from tests.script.stand_in import Crash, StandIn
-from tests.script.test_trainers import with_library
+from tests.script.stand_in import Crash, StandIn, with_library
 
 ROWS = [{"x": torch.ones(2)}] * 2
 

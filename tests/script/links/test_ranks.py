@@ -22,20 +22,7 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.script.links.ranks import heartbeat, link, meeting
 from p2pfl.script.model.shards import whole
-from tests.script.stand_in import Crash, StandIn, run_ranks, verify_success
-
-
-def in_threads(size, function):
-    """Call `function(group)` in so many ranks; return each one's result or exception."""
-    store = dist.HashStore()
-
-    def rank_of(rank):
-        with meeting.connected_ranks(store, rank, size) as group:
-            return function(group)
-
-    with ThreadPoolExecutor(size) as pool:
-        futures = [pool.submit(rank_of, rank) for rank in range(size)]
-        return [future.exception() or future.result() for future in futures]
+from tests.script.stand_in import Crash, StandIn, in_threads, run_ranks, verify_success
 
 
 def one_round(peer, kept_of):
