@@ -204,6 +204,11 @@ def _pays_twice(row):
     return "dp-sgd" in row and ("restart" in row or "reboot" in row)
 
 
+def _forgets_best(row):
+    """Only two of the script's loops have `best` in `keep`."""
+    return row.values["event"] in ("restart", "reboot", "missed") and row.values["loop"] not in ("step", "epochs")
+
+
 def _has_short_group(row):
     """Two sites that are drawn into a group with the dead one cannot make a sum, and catch up later."""
     return "groups" in row and "death" in row
@@ -273,6 +278,8 @@ def warnings_are_right(outcome):
             warnings = {each for each in warnings if not re.search("member missed|was missing|under half", each)}
         if "fedavgm" in outcome.row or "diloco" in outcome.row:  # Rounds have two steps, each with a momentum.
             warnings = {warning for warning in warnings if "adds to the momentum of" not in warning}
+        if name == UNLUCKY and _forgets_best(outcome.row):
+            warnings = {warning for warning in warnings if "this restart has reset loss," not in warning}
         if name == UNLUCKY and _pays_twice(outcome.row):
             warnings = {warning for warning in warnings if "after a restart count twice" not in warning}
         # A graph is evaluated only near its end, when `gap` has long been rising.
