@@ -70,7 +70,7 @@ class Steps:
         for _ in range(16):
             np.ones(8 << 20, np.uint8)
         self.faults = faults() - before
-        unused = {"note": "", "ended_in": None, "reach": None, "moved": None, "clipped": False}
+        unused = {"note": "", "ended_in": None, "reach": None, "moved": None, "drops_kept": False, "clipped": False}
         return types.SimpleNamespace(vector=vector, loss=0.0, steps=16, **unused)
 
     def begin_state(self):
