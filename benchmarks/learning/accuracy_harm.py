@@ -113,7 +113,7 @@ def score_of(case: Case, seed: int, *, shares_moments: bool) -> float:
     initial = case.model()
     members = [Member(initial, adam(case.lr, 0.01), partial(train, at)) for at in range(MEMBERS)]
     if case.lies_at is not None:
-        members[0].moments = Liar(case.lies_at)
+        members[0].shared_moments = Liar(case.lies_at)
     return federate(members, test, STEPS // case.steps, shares_moments=shares_moments)
 
 

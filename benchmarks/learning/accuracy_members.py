@@ -31,7 +31,7 @@ class Member(LocalSteps):
         super().__init__(copy.deepcopy(model))
         self.parameters = dict(self.model.named_parameters())
         self.optimizer = optimizer(self.model.parameters())
-        self.moments = SharedMoments()
+        self.shared_moments = SharedMoments()
         self._train = train
 
     def run(self, start: Vector, round: int, *_: object, **__: object) -> Stepped:
@@ -107,6 +107,6 @@ def _stars(graph: nx.Graph, order: list[int]) -> list[Sequence[int]]:
 
 
 def _share_moments(group: Sequence[Member]) -> None:
-    average = np.mean([member.moments.send(member.parameters, [member.optimizer]) for member in group], axis=0)
+    average = np.mean([member.shared_moments.send(member.parameters, [member.optimizer]) for member in group], axis=0)
     for member in group:
-        member.moments.receive(member.parameters, [member.optimizer], average, len(group))
+        member.shared_moments.receive(member.parameters, [member.optimizer], average, len(group))
