@@ -105,7 +105,7 @@ class Outcome:
         passes = {}
         for begun, ended in pairwise(self.job.journal(name, "begin", "trained")):
             if ended["event"] == "trained":  # A pass that a restarted script repeats does not count.
-                passes.setdefault(begun["epoch"], begun | {"gradients": ended["gradients"]})
+                passes.setdefault(begun["epoch"], begun | {"gradients": ended["gradients"], "model": ended["start"]})
         noises = {line["round"]: line["noise"] for line in lines_of(self.job.folders[name] / "uploads.jsonl")}
         lines = [line for line in self.job.trace(name, "round") if not line["settling"]]
         # A peer may end a round without its slow script, and count those steps in the next, which then has no pass.
@@ -155,8 +155,10 @@ def statistics_are_own(outcome):
         if not np.array_equal(means["last.pt"], means["the export"]):
             yield f"the last file of {name} is not its export --own-statistics"
         after_passes = np.outer(1 - (1 - NORM_MOMENTUM) ** np.arange(1, 50), rows_of(site_of(name))[0].mean(0))
+        # A late site begins with the average's statistics, whose share then fades. In the average, it is over 0.1.
+        tolerance = 0.06 if name == UNLUCKY and "late" in outcome.row else 1e-5
         for file, mean in means.items():
-            if np.abs(after_passes - mean).max(1).min() > 1e-5:
+            if np.abs(after_passes - mean).max(1).min() > tolerance:
                 yield f"{file} of {name} has other statistics than that site's own"
 
 
@@ -175,7 +177,9 @@ def step_tells_the_truth(outcome):
     for name in outcome.names:
         for line in outcome.job.journal(name, "step"):
             is_global = outcome.is_global(line["model"])
-            if line["is_global"] != is_global and (line["is_global"] or not outcome.has_own_momentum(name)):
+            # An idle site still holds the global model in the middle of a round.
+            may_not_know = outcome.has_own_momentum(name) or (name == UNLUCKY and "idle" in outcome.row)
+            if line["is_global"] != is_global and (line["is_global"] or not may_not_know):
                 yield f"step() of {name} returns {line['is_global']} in epoch {line['epoch']}"
 
 
@@ -287,6 +291,8 @@ def warnings_are_right(outcome):
             warnings = {
                 each for each in warnings if "worse than the initial one; this member's held-out gap" not in each
             }
+        if "last" not in outcome.row:  # The made-up metric `gap` does differ that much between sites.
+            warnings = {warning for warning in warnings if "is far behind; its gap is" not in warning}
         files = {} if name in outcome.careful else outcome.files(name)
         wrong = [file for file, model in files.items() if not outcome.is_global(model)]
         if not wrong and not any(np.array_equal(model, outcome.exports[name]) for model in files.values()):

@@ -50,9 +50,11 @@ def train(epoch):
     note("begin", epoch=epoch, round=round)
     while Path(f"../hold-{round}").exists():  # The test keeps the job in this round while its event takes place.
         time.sleep(0.1)
-    gradients = []
+    gradients, start = [], weights().tolist()
     steps = range(2 // epochs_per_round) if private is None else private
     for _ in () if str(round) in idle_rounds else steps:
+        if not gradients:  # In a `while` loop, it is `private` that adds the outer step.
+            start = weights().tolist()
         if private is None:
             optimizer.zero_grad()
             cross_entropy(model(inputs), labels).backward()
@@ -60,7 +62,7 @@ def train(epoch):
             model.norm(inputs)
         gradients.append(torch.column_stack([model.weight.grad, model.bias.grad]).tolist())
         optimizer.step()
-    note("trained", gradients=gradients)
+    note("trained", gradients=gradients, start=start)
 
 
 def step_and_save(epoch):

@@ -105,7 +105,8 @@ def test_a_member_that_trains_is_told_if_it_ends_with_the_model_of_those_that_do
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_beside_real_peers_whose_scripts_do_not_train_only_the_one_that_does_is_told_of_the_fall(tmp_path):
-    folders = banks(tmp_path, {"weights": np.full(SIZE, 0.1, np.float32)}, averaging={"bounds": "measured"})
+    averaging = {"bounds": "measured", "trained_only": False}  # Else no sum would be opened.
+    folders = banks(tmp_path, {"weights": np.full(SIZE, 0.1, np.float32)}, averaging)
 
     def script(folder):
         model = {"weights": np.zeros(SIZE, np.float32)}
