@@ -93,8 +93,9 @@ class Site:
         self.momentum = self.correction = 0.0
         self.rounds_without_sum = 0
         self.moments = None
-        self.extrapolates_own = "spectral" in row and "ring" in row
-        # Personal layers have `spectral` by default. On a ring, only a trial can tell that it suits the optimizer.
+        # Personal layers have `spectral` by default. On a ring, that takes shared moments, or a trial.
+        has_default = "personal" in row and "exact" in row and "adam" in row
+        self.extrapolates_own = ("spectral" in row or has_default) and "ring" in row
         self.starts_ahead = ("spectral" in row or ("personal" in row and "exact" in row)) and "ring" not in row
         self.common_start = None
         self.members = 0
