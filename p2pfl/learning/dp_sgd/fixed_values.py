@@ -38,9 +38,10 @@ def fixed_values(model: nn.Module) -> dict[Tensor, Tensor]:
 def fixed_buffers(model: nn.Module) -> set[str]:
     """Return the names of the pruning masks, and of the bases of orthogonal layers."""
     names = set()
+    layers = dict(model.named_modules())
     for path in dict(model.named_buffers()):
         owner, _, name = path.rpartition(".")
-        layer = model.get_submodule(owner)
+        layer = layers.get(owner)  # A script's model is here only tensors under their names, without layers.
         is_mask = name.endswith("_mask") and hasattr(layer, f"{name.removesuffix('_mask')}_orig")
         if is_mask or isinstance(layer, _Orthogonal):
             names.add(path)

@@ -17,8 +17,10 @@ from p2pfl.core.privacy import Budget
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
+from p2pfl.learning.dp_sgd.fixed_values import fixed_buffers
 from p2pfl.learning.dp_sgd.private_layers import verify_layers, verify_layers_for_sums
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
+from p2pfl.learning.tasks.script import Tensors
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import task_faults
 from p2pfl.script.links import peer_link
@@ -134,3 +136,9 @@ def test_noise_in_sums_spares_masks_and_bases_although_no_data_shows_that_they_a
     (tmp_path / "padded.py").write_text(f"from torch import nn; from torch.nn.utils import prune{task}")
     path = found(tmp_path, 3, "padded.py:Padded", NOISE_IN_SUMS)[0].charter_path
     assert load_charter(path).model.constant == ("0.weight_mask", "1.parametrizations.weight.0.base")
+
+
+def test_a_scripts_tensors_have_no_layers_to_look_at():
+    model = Tensors()
+    model._buffers["norm.running_mean"] = torch.zeros(2)
+    assert fixed_buffers(model) == set()
