@@ -52,9 +52,11 @@ def train(epoch):
         time.sleep(0.1)
     gradients, start = [], weights().tolist()
     steps = range(2 // epochs_per_round) if private is None else private
-    for _ in () if str(round) in idle_rounds else steps:
+    for _ in steps:
         if not gradients:  # In a `while` loop, it is `private` that adds the outer step.
             start = weights().tolist()
+        if str(round) in idle_rounds:  # Under DP-SGD, a round that does not draw its steps is refused.
+            continue
         if private is None:
             optimizer.zero_grad()
             cross_entropy(model(inputs), labels).backward()
