@@ -91,8 +91,9 @@ class Outcome:
 
     @property
     def tolerance(self):
-        # The outer step also lengthens the rounding errors of short words, which are random.
-        return self.row.tolerance * (2 if "spectral" in self.row and "32bit" not in self.row else 1)
+        # An outer step also lengthens the rounding errors of short words, which are random.
+        has_outer_step = "spectral" in self.row or self.row.outer_step is not plain
+        return self.row.tolerance * (2 if has_outer_step and "32bit" not in self.row else 1)
 
     @cached_property
     def rounds(self):
@@ -205,7 +206,8 @@ def last_pass_has_the_last_number(outcome):
 
 
 def _pays_twice(row):
-    return "dp-sgd" in row and ("restart" in row or "reboot" in row)
+    """With a single neighbor, a site that was away may go through the missed rounds, and so repeat one."""
+    return "dp-sgd" in row and ("restart" in row or "reboot" in row or ("missed" in row and "hub" in row))
 
 
 def _forgets_best(row):
