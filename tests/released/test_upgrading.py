@@ -77,29 +77,47 @@ def test_adam_keeps_its_moments_beside_a_member_that_cannot_share_them(topology,
     assert weights == pytest.approx(START - 0.1 * ROUNDS, abs=1e-3)  # With its own moments, each step is the rate.
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(("topology", "algorithm"), [("groups", "d-psgd"), ("ring", "exact-diffusion")])
-def test_a_default_job_does_not_extrapolate_beside_a_member_that_cannot(
-    topology, algorithm, tmp_path, tmp_path_factory
-):
+MATRIX = np.array([[9, -3], [2, 5]], np.float32)  # A single row would never be extrapolated.
+
+
+def run_default_job(folder, environments, topology):
+    """Return the algorithm, the final weights, and what `propose` has said."""
+
     def propose(bank, start):
         bank.propose(
             start=str(start), training={"rounds": 5}, topology=topology, trains_with_sgd=True, tell=told.append
         )
 
     told = []
-    environments = {"bank-c": checkout("0e57cc2b", tmp_path_factory.mktemp("release"))}
-    matrix = np.array([[9, -3], [2, 5]], np.float32)  # A single row would never be extrapolated.
     code = SCRIPT.replace("Linear(2, 1", "Linear(2, 2")
-    targets = TARGETS | {"bank-d": 7.0}
     job, weights = run_script_job(
-        tmp_path, environments, targets, forwarding=True, propose=propose, code=code, weight=matrix
+        folder, environments, TARGETS | {"bank-d": 7}, forwarding=True, propose=propose, code=code, weight=MATRIX
     )
+    return job.terms().charter.training.algorithm, weights, told
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("topology", "expected"), [("groups", "d-psgd"), ("ring", "exact-diffusion")])
+def test_a_default_job_does_not_extrapolate_beside_a_member_that_cannot(topology, expected, tmp_path, tmp_path_factory):
+    release = checkout("0e57cc2b", tmp_path_factory.mktemp("release"))
+    algorithm, weights, told = run_default_job(tmp_path, {"bank-c": release}, topology)
     assert any("WARNING: spectral is left out" in line and "0.9.0 at bank-c:" in line for line in told)
-    assert job.terms().charter.training.algorithm == algorithm
+    assert algorithm == expected
     # Corrections that rest, as at a member without a star, move the mean of all models a little.
-    assert weights == pytest.approx(4 + 0.9**5 * (matrix - 4), abs=1e-3 if topology == "groups" else 0.2)
+    assert weights == pytest.approx(4 + 0.9**5 * (MATRIX - 4), abs=1e-3 if topology == "groups" else 0.2)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("topology", "expected"), [("groups", "spectral"), ("ring", "spectral-diffusion")])
+def test_a_default_job_extrapolates_beside_a_member_on_0_9_0(topology, expected, tmp_path, tmp_path_factory):
+    release = checkout("51199546", tmp_path_factory.mktemp("release"))
+    algorithm, weights, told = run_default_job(tmp_path, {"bank-c": release}, topology)
+    assert any("averaging.trained_only is left out" in line and "0.10.0 at bank-c" in line for line in told)
+    assert algorithm == expected
+    _, among_upgraded, _ = run_default_job(tmp_path_factory.mktemp("upgraded"), {}, topology)
+    assert weights == pytest.approx(among_upgraded, abs=1e-3 if topology == "groups" else 0.2)
 
 
 def propose_as_for_a_large_model(bank, start):
