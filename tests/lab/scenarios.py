@@ -11,6 +11,25 @@ from p2pfl.lab.topology.schedule_report import ScheduleReport
 from p2pfl.lab.topology.text import render_schedule, render_topology
 
 PEERS, PARAMETERS = 6, 4810
+OWNED_TASK = """
+import torch
+import p2pfl
+
+class Owned(p2pfl.Task):
+    def model(self):
+        return torch.nn.Linear(1, %d, bias=False)
+
+    def data(self, settings):
+        owners = list(settings["owners"])
+        examples = p2pfl.Examples(torch.ones(len(owners), 1), 3.0 ** torch.arange(len(owners))[:, None])
+        return p2pfl.Data(examples, examples, owners=owners, test_owners=owners)
+
+    def loss(self, outputs, targets):
+        return (outputs - targets).square().mean() / 2
+
+    def metrics(self, outputs, targets):
+        return {}
+"""
 
 
 def scenario(**values):

@@ -6,27 +6,8 @@ import pytest
 from p2pfl.lab.results.outdated import MENDED, faults_of
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
-from tests.lab.scenarios import scenario
+from tests.lab.scenarios import OWNED_TASK, scenario
 
-TASK = """
-import torch
-import p2pfl
-
-class Sites(p2pfl.Task):
-    def model(self):
-        return torch.nn.Linear(1, 1, bias=False)
-
-    def data(self, settings):
-        owners = list(settings["owners"])
-        examples = p2pfl.Examples(torch.ones(len(owners), 1), 3.0 ** torch.arange(len(owners))[:, None])
-        return p2pfl.Data(examples, examples, owners=owners, test_owners=owners)
-
-    def loss(self, outputs, targets):
-        return (outputs - targets).square().mean() / 2
-
-    def metrics(self, outputs, targets):
-        return {}
-"""
 OWNERS = ["west", "east", "south", "north", "center"]
 RING = [("south", "west"), ("west", "north"), ("north", "center"), ("center", "east"), ("east", "south")]
 
@@ -34,12 +15,12 @@ RING = [("south", "west"), ("west", "north"), ("north", "center"), ("center", "e
 @pytest.fixture
 def consortium(tmp_path):
     def consortium(links=RING, owners=OWNERS, topology="graph", **values):
-        (tmp_path / "sites.py").write_text(TASK)
+        (tmp_path / "sites.py").write_text(OWNED_TASK % 1)
         (tmp_path / "links.txt").write_text("".join(f"{one} {other}\n" for one, other in links))
         graph = {"options": {"file": str(tmp_path / "links.txt")}} if topology == "graph" else {"edges": links}
         return scenario(
             peers=5, averaging={"topology": topology, **graph}, evaluation={"peers": 0},
-            data={"task": f"{tmp_path}/sites.py:Sites", "partition": "owners", "settings": {"owners": owners}},
+            data={"task": f"{tmp_path}/sites.py:Owned", "partition": "owners", "settings": {"owners": owners}},
             training={"rounds": 1, "local_steps": 1, "learning_rate": 1.0}, **values,
         )  # fmt: skip
 

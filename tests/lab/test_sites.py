@@ -17,26 +17,8 @@ from p2pfl.lab.settings.scenario_files import FOLDER, load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points
+from tests.lab.scenarios import OWNED_TASK
 
-TASK = """
-import torch
-import p2pfl
-
-class Owned(p2pfl.Task):
-    def model(self):
-        return torch.nn.Linear(1, %d, bias=False)
-
-    def data(self, settings):
-        owners = list(settings["owners"])
-        examples = p2pfl.Examples(torch.ones(len(owners), 1), 3.0 ** torch.arange(len(owners))[:, None])
-        return p2pfl.Data(examples, examples, owners=owners, test_owners=owners)
-
-    def loss(self, outputs, targets):
-        return (outputs - targets).square().mean() / 2
-
-    def metrics(self, outputs, targets):
-        return {}
-"""
 OWNERS = ["west", "东", "south", "north", "center"]
 RING = [("south", "west"), ("west", "north"), ("north", "center"), ("center", "东"), ("东", "south")]
 SITES = [Site(name) for name in ("North", "东", "West", "Center", "South")]
@@ -45,7 +27,7 @@ SITES = [Site(name) for name in ("North", "东", "West", "Center", "South")]
 @pytest.fixture
 def consortium(tmp_path):
     def consortium(sites=SITES, owners=OWNERS, weights=1, **values):
-        (tmp_path / "owned.py").write_text(TASK % weights)
+        (tmp_path / "owned.py").write_text(OWNED_TASK % weights)
         settings = {
             "data": {"task": f"{tmp_path}/owned.py:Owned", "partition": "owners", "settings": {"owners": owners}},
             "training": {"rounds": 1, "local_steps": 1, "learning_rate": 1.0},
