@@ -10,6 +10,7 @@ import pytest
 from p2pfl import save_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
+from p2pfl.core.wire import StatementMessage
 from p2pfl.lab.settings.sites import read_sites
 from p2pfl.lab.trials import replay as replaying
 from p2pfl.lab.trials.comparison import compare_trials
@@ -17,6 +18,7 @@ from p2pfl.lab.trials.replay import replay
 from p2pfl.lab.trials.stored import open_trials
 from p2pfl.node.charter.word_size import with_exact_words
 from p2pfl.script.links.peer_link import read_terms
+from p2pfl.simulation.network.lanes import Lanes
 from p2pfl.trial.copies import Record
 from p2pfl.trial.peers import create_peers
 from p2pfl.trial.workload import MemberWork, Workload, workload_of
@@ -184,6 +186,21 @@ def test_short_stand_ins_take_as_long_as_whole_vectors(terms, monkeypatch):
     whole = replay(stored, sites, 4)
     assert short.seconds == pytest.approx(whole.seconds, rel=0.03)
     assert short.sent == pytest.approx(whole.sent, rel=0.03)
+
+
+def test_a_message_that_is_asked_for_again_costs_no_more_than_among_real_peers(monkeypatch):
+    def lose_first_statements(lanes, direction, message, at):
+        if isinstance(message, StatementMessage) and direction not in lossy:
+            lossy.append(direction)
+        else:
+            deliver(lanes, direction, message, at)
+
+    (stored,) = open_trials([trial(values=LARGE, rounds=1)])
+    sites = read_sites(table())
+    usual = replay(stored, sites, 1).seconds
+    lossy, deliver = [], Lanes._add_to_batch
+    monkeypatch.setattr(Lanes, "_add_to_batch", lose_first_statements)
+    assert usual < replay(stored, sites, 1).seconds < usual + 2
 
 
 @pytest.mark.long

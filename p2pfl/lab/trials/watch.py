@@ -6,7 +6,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.machine import Emit, SendBulk, Train, Trained
+from p2pfl.core.machine import Emit, SendBulk, TimerFired, Train, Trained
 from p2pfl.core.trace import RoundEnded
 from p2pfl.simulation.invariants import Check, Step
 from p2pfl.simulation.simnet import Network
@@ -40,20 +40,39 @@ class Watch(Check):
         """By round, the bytes that each member has sent, and those that it has received."""
         self._counted = np.zeros((2, members))
         """The bytes of messages without a payload that are in `traffic`."""
+        self._last_step_at = 0.0
+        self._stretched = 0.0
+        """The network's seconds that real peers would not have spent."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
         place = step.peer.place
+        # Between groups, an early message is dropped and asked for again. The slow clocks lengthen that short wait.
+        if type(step.input) is TimerFired and self._has_stood_still():
+            self._stretched += (self.network.now - self._last_step_at) * (1 - 1 / self._scale)
+        self._last_step_at = self.network.now
         if type(step.input) is Trained:
-            self.trained[step.input.round][place] = self.network.now
+            self.trained[step.input.round][place] = self._now
         for effect in step.effects:
             if type(effect) is Train:
-                self.began[effect.round][place] = self.network.now
+                self.began[effect.round][place] = self._now
             elif type(effect) is SendBulk:
                 self._count_payload(place, effect)
             elif type(effect) is Emit and isinstance(effect.event, RoundEnded) and not self.is_done:
                 self.left_out.update(effect.event.absent)
                 self._end_round(place, effect.event.round)
+
+    @property
+    def _now(self) -> float:
+        return self.network.now - self._stretched
+
+    def _has_stood_still(self) -> bool:
+        """Return whether no member has worked or sent a payload since the last step."""
+        return not any(
+            max(peer.worker_free_at, peer.core_free_at, peer.disk_free_at) > self._last_step_at
+            or any(direction.busy for direction in peer.outgoing.values())
+            for peer in self.network.peers
+        )
 
     def _count_payload(self, place: int, effect: SendBulk) -> None:
         sent, received = self.traffic[effect.message.round]
@@ -62,14 +81,14 @@ class Watch(Check):
             received[self.network.peers[place].outgoing[other].receiver.place] += self._scale * effect.payload.nbytes
 
     def _end_round(self, place: int, round: int) -> None:
-        self.ended[round][place] = self.network.now
+        self.ended[round][place] = self._now
         outgoing = self.network.peers[place].outgoing.values()
         sent = sum(direction.message_bytes for direction in outgoing)
         received = sum(direction.link.directions[direction.receiver_side].message_bytes for direction in outgoing)
         self.traffic[round][:, place] += (sent, received) - self._counted[:, place]
         self._counted[:, place] = (sent, received)
         if self.ended[round].all():
-            self.ends += [self.network.now] * (round + 1 - len(self.ends))
+            self.ends += [self._now] * (round + 1 - len(self.ends))
             self.is_done = self._knows_enough(self.ends)
             if self.is_done:
                 self.network.halt()
