@@ -31,6 +31,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from p2pfl.lab.settings.sites import Site, read_sites
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.home import Home
@@ -189,6 +191,7 @@ def average_round(homes: Sequence[Home]) -> dict[str, float]:
 
 def main(trial: str, table: str, folder: str, *command: str) -> None:
     """Run the job, and print its figures."""
+    torch.set_num_threads(1)  # A fork of a process that has started OpenMP's threads waits for them without end.
     sites = read_sites(table)
     homes = homes_like(Path(trial).absolute(), sites, Path(folder).absolute())
     for name in ("p2pfl.trial.preloaded", "p2pfl.script.joined", "p2pfl.script.torch_weights", "torch._dynamo"):
