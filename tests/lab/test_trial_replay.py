@@ -1,5 +1,6 @@
 """`p2pfl compare TRIAL --sites TABLE`. `benchmarks/trial_replay.py` compares its times with real peers."""
 
+import itertools
 import json
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -201,6 +202,21 @@ def test_a_message_that_is_asked_for_again_costs_no_more_than_among_real_peers(m
     lossy, deliver = [], Lanes._add_to_batch
     monkeypatch.setattr(Lanes, "_add_to_batch", lose_first_statements)
     assert usual < replay(stored, sites, 1).seconds < usual + 2
+
+
+@pytest.mark.parametrize("lost", range(0, 30, 5))
+def test_no_lost_statement_costs_a_further_round(lost, monkeypatch):
+    def lose_one_statement(lanes, direction, message, at):
+        if not isinstance(message, StatementMessage) or next(numbers) != lost:
+            deliver(lanes, direction, message, at)
+
+    (stored,) = open_trials([trial(values=LARGE, rounds=1)])
+    sites = read_sites(table(c="20 Mbit/s,40 Mbit/s,40 ms,0.05"))
+    usual = replay(stored, sites, 1).seconds
+    numbers, deliver = itertools.count(), Lanes._add_to_batch
+    monkeypatch.setattr(Lanes, "_add_to_batch", lose_one_statement)
+    assert replay(stored, sites, 1).seconds < 2 * usual
+    assert next(numbers) > lost
 
 
 @pytest.mark.long

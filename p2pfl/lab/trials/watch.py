@@ -48,8 +48,8 @@ class Watch(Check):
         """See `Check`."""
         place = step.peer.place
         # Between groups, an early message is dropped and asked for again. The slow clocks lengthen that short wait.
-        if type(step.input) is TimerFired and self._has_stood_still():
-            self._stretched += (self.network.now - self._last_step_at) * (1 - 1 / self._scale)
+        if type(step.input) is TimerFired:
+            self._stretched += self._idle_seconds() * (1 - 1 / self._scale)
         self._last_step_at = self.network.now
         if type(step.input) is Trained:
             self.trained[step.input.round][place] = self._now
@@ -66,13 +66,13 @@ class Watch(Check):
     def _now(self) -> float:
         return self.network.now - self._stretched
 
-    def _has_stood_still(self) -> bool:
-        """Return whether no member has worked or sent a payload since the last step."""
-        return not any(
-            max(peer.worker_free_at, peer.core_free_at, peer.disk_free_at) > self._last_step_at
-            or any(direction.busy for direction in peer.outgoing.values())
-            for peer in self.network.peers
-        )
+    def _idle_seconds(self) -> float:
+        """Return for how long no member has worked or sent a payload. Work can end in a step that checks do not see."""
+        peers = self.network.peers
+        if any(direction.busy for peer in peers for direction in peer.outgoing.values()):
+            return 0.0
+        worked = max(max(peer.worker_free_at, peer.core_free_at, peer.disk_free_at) for peer in peers)
+        return max(0.0, self.network.now - max(worked, self._last_step_at))
 
     def _count_payload(self, place: int, effect: SendBulk) -> None:
         sent, received = self.traffic[effect.message.round]
