@@ -189,6 +189,14 @@ def test_short_stand_ins_take_as_long_as_whole_vectors(terms, monkeypatch):
     assert short.sent == pytest.approx(whole.sent, rel=0.03)
 
 
+def test_the_latency_of_a_far_site_is_no_wait_for_a_timer(monkeypatch):
+    (stored,) = open_trials([trial(values=17_000, terms={"averaging": {"group_size": 3}}, rounds=6, peers=6)])
+    sites = read_sites(table(6, c="20 Mbit/s,40 Mbit/s,300 ms,0.05"))
+    shortened = replay(stored, sites, 6)
+    monkeypatch.setattr(replaying.Watch, "_idle_seconds", lambda _: 0.0)
+    assert shortened.seconds > 0.97 * replay(stored, sites, 6).seconds
+
+
 def test_a_message_that_is_asked_for_again_costs_no_more_than_among_real_peers(monkeypatch):
     def lose_first_statements(lanes, direction, message, at):
         if isinstance(message, StatementMessage) and direction not in lossy:

@@ -67,12 +67,14 @@ class Watch(Check):
         return self.network.now - self._stretched
 
     def _idle_seconds(self) -> float:
-        """Return for how long no member has worked or sent a payload. Work can end in a step that checks do not see."""
+        """Return for how long no member has worked or sent anything. Either can end in a step that checks miss."""
         peers = self.network.peers
-        if any(direction.busy for peer in peers for direction in peer.outgoing.values()):
+        directions = [direction for peer in peers for direction in peer.outgoing.values()]
+        if any(direction.busy for direction in directions):
             return 0.0
         worked = max(max(peer.worker_free_at, peer.core_free_at, peer.disk_free_at) for peer in peers)
-        return max(0.0, self.network.now - max(worked, self._last_step_at))
+        arrived = max((direction.control_at for direction in directions), default=0.0)
+        return max(0.0, self.network.now - max(worked, arrived, self._last_step_at))
 
     def _count_payload(self, place: int, effect: SendBulk) -> None:
         sent, received = self.traffic[effect.message.round]
