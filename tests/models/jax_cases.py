@@ -71,7 +71,6 @@ def test_a_state_from_inside_a_round_is_called_local():
         check_last_join()
 
 
-@pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")  # in the stand-in
 def test_rounds_inside_an_epoch_need_a_model_that_changes_in_place():
     model = nnx.Linear(2, 2, use_bias=False, rngs=nnx.Rngs(0))
     with StandIn(torch.nn.ParameterDict({"kernel": torch.zeros(2, 2)}), 2, lambda _, trained: trained / 2).as_peer():

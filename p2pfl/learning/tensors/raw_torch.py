@@ -23,8 +23,8 @@ def hash_of_tensor(tensor: Tensor) -> str:
 
 
 def tensor_of(raw: RawTensor) -> Tensor:
-    """Return a tensor that shares the memory of these values."""
+    """Return a tensor that shares the memory of these values; a copy if they are read-only, since no tensor is."""
     dtype = getattr(torch, raw.dtype)
     if not raw.data.size:  # torch cannot view no bytes as another dtype
         return torch.empty(raw.shape, dtype=dtype, device="cpu")
-    return torch.from_numpy(raw.data).view(dtype).view(raw.shape)
+    return torch.from_numpy(raw.data if raw.data.flags.writeable else raw.data.copy()).view(dtype).view(raw.shape)
