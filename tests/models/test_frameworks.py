@@ -73,6 +73,14 @@ def test_the_cases_of_a_framework(cases, environment, backend):
     output_of(environment, backend, ROOT, "-m", "pytest", "-q", "--tb=short", "--timeout=900", "-Wdefault", file)
 
 
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_outer_step_with_jax():
+    """Our own environment has no JAX, and skips these cases."""
+    cases = ("tests/script/test_outer_step.py", "-m", "long", "-k", "jax")
+    assert "2 passed" in output_of("jax", "", ROOT, "-m", "pytest", "-q", "--tb=short", "-Wdefault", *cases)
+
+
 def torch_member(folder):
     """Take part with a torch module that has the charter's tensors. Its training only shifts them a little."""
     task = Script()
