@@ -101,7 +101,10 @@ def test_the_ledger_refuses_the_41st_study_answered_or_not(banks):
 def test_the_approver_reads_both_epsilons_and_what_is_left(tmp_path):
     banks = offline_banks(tmp_path, BANKS)
     for _ in range(3):
-        job = banks.run(approved(banks))
+        job = signed(banks)
+        for name in BANKS:
+            started(banks, name, job)  # Only a study that has recorded its unit is in a total.
+            banks.step(name, job)
     assert checked_by(banks["bank-a"], CROSSTAB).notes[-2:] == (
         "noise: epsilon 1 for each customer against any 1 member; 1.83 against all 3 others together",
         "with it, all studies of loans have epsilon 2.14 and 3.97; 90% of the budget is left",

@@ -56,3 +56,4 @@ def test_three_peers_answer_through_a_kill_and_are_charged_once(tmp_path):
             assert len([*file.find(job.id).of(Sign, name)]) == 1
             (budget,) = dataset_budgets(file)
             assert (budget["studies"]["jobs"], budget["spent"]) == (1, pytest.approx(1, abs=1e-5))
+            assert (budget["total_epsilon"], budget["uncovered"]) == (budget["spent"], {})
