@@ -75,10 +75,17 @@ def test_the_cases_of_a_framework(cases, environment, backend):
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_the_outer_step_with_jax():
-    """Our own environment has no JAX, and skips these cases."""
-    cases = ("tests/script/test_outer_step.py", "-m", "long", "-k", "jax")
-    assert "2 passed" in output_of("jax", "", ROOT, "-m", "pytest", "-q", "--tb=short", "-Wdefault", *cases)
+@pytest.mark.parametrize(
+    ("test", "environment"),
+    [
+        ("test_outer_step.py::test_arrays_get_the_start_wherever_a_script_fetches_them", "jax"),
+        ("test_trial.py::test_each_copy_of_a_flower_app_gets_its_partition", "flwr"),
+    ],
+)
+def test_cases_that_our_environment_skips(test, environment):
+    options = ("-q", "--tb=short", "-Wdefault", "-m", "long or not long")
+    printed = output_of(environment, "", ROOT, "-m", "pytest", *options, f"tests/script/{test}")
+    assert "skipped" not in printed.splitlines()[-1]
 
 
 def torch_member(folder):
