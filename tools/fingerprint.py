@@ -15,15 +15,13 @@ from p2pfl.simulation.standard import Case
 
 
 def cases() -> Iterator[tuple[str, Case]]:
-    """Yield named runs that cover each lie, each level of protection and each kind of sum."""
+    """Yield named runs that cover each lie and each kind of sum."""
     for lie in sorted(LIES):
         yield f"lie {lie}", Case(1, "none", Schedule((Lie(0.0, 1, lie, (2,)),)), peers=4, rounds=2)
-    for protection in (1, 2, 3, 4):
-        for seed in (1, 2):
-            yield f"hostile {protection} {seed}", Case(seed, "hostile", rounds=2, protection=protection)
-        for lie in ("few", "omit", "rush", "idle"):
-            faults = Schedule((Lie(0.0, 1, lie, (2,)),))
-            yield f"{lie} {protection}", Case(3, "none", faults, peers=5, group=5, rounds=2, protection=protection)
+    for seed in (1, 2):
+        yield f"hostile {seed}", Case(seed, "hostile", rounds=2)
+    for lie in ("few", "omit", "rush", "idle"):
+        yield f"{lie} among five", Case(3, "none", Schedule((Lie(0.0, 1, lie, (2,)),)), peers=5, group=5, rounds=2)
     yield "stars", Case(1, topology="ring", rounds=2)
     yield "unmasked", Case(1, masked=False, rounds=2)
     yield "16 bits", Case(1, bits=16, rounds=2)
@@ -33,5 +31,5 @@ def cases() -> Iterator[tuple[str, Case]]:
 
 if __name__ == "__main__":
     for name, case in cases():
-        lines, _ = run_traced(case)
+        (_settings, *lines), _ = run_traced(case)
         print(hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16], len(lines), name, flush=True)  # noqa: T201
