@@ -96,7 +96,9 @@ def propose(bank: Bank, columns: Sequence[str], *words: str) -> str:
 
 def approve(banks: Sequence[Bank], job: str) -> None:
     """Let banks approve a job."""
-    together([(bank, ("approve", bank.name, job, "--dataset", "credits")) for bank in banks], shown=[banks[0].name])
+    together(
+        [(bank, ("approve", bank.name, job, "--dataset", "credits", "--yes")) for bank in banks], shown=[banks[0].name]
+    )
 
 
 def finish(banks: Sequence[Bank], job: str) -> None:
@@ -176,7 +178,7 @@ def rehearse(banks: Sequence[Bank], run: Path, seed: int) -> None:
     chapter(f"All approve the first. {REFUSES} refuses the second, and the other three run it")
     d.types("p2pfl", "refuse", d.name, second, "--reason", "we do not share what we know about jobs")
     approve([b, d], first)
-    a.types("p2pfl", "approve", a.name, second, "--dataset", "credits")
+    a.types("p2pfl", "approve", a.name, second, "--dataset", "credits", "--yes")
     b.types("p2pfl", "jobs", b.name, second)
     approve([c], second)
     approve([c], first)  # The job starts now. Any earlier, it could end before the peer is killed.

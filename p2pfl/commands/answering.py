@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from p2pfl.commands.common import say
-from p2pfl.commands.consent import Consent
+from p2pfl.commands.consent import ask
 from p2pfl.commands.job_common import Folder, JobId, Options, arrived_job, say_all, warn_if_peer_is_down
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, datasets_text, quoted
@@ -33,7 +33,6 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Answer all questions wit
 
 @answering_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
 def approve(
-    context: typer.Context,
     folder: Folder,
     job: JobId,
     *,
@@ -65,8 +64,7 @@ def approve(
     approve again to start a job that it has passed over. For other jobs, your dataset is checked before
     the approval is signed. If the job brings code, that runs with your permissions from the check on, so read it first.
 
-    In a program, write --yes. Without a terminal, the answer is read from standard input, and empty input or 20 seconds
-    of silence approve the job.
+    In a program, write --yes. Without a terminal, the answer is read from standard input. Only yes approves.
     """
     from p2pfl.commands.text.jobs import command_lines, heading, series_approval_lines, terms_lines
     from p2pfl.core.settings import settings_from
@@ -75,12 +73,11 @@ def approve(
 
     handle = _job(folder, job)
     handle.await_files(only_terms=False, tell=say)  # The summary of a task's code needs all files.
-    questions = Consent(context, yes=yes)
     terms = terms_lines(handle, dataset)
     say_all([*heading(handle.consortium, handle.view()), *terms])
     unconfirmed = to_confirm(handle)
     if unconfirmed and dataset in (None, handle.dataset()):
-        _confirm_command(unconfirmed, questions)
+        _confirm_command(unconfirmed, yes=yes)
         if not any(each.waits_for_you for each in (handle.series() if series else [handle])):
             return
     listed = handle.unanswered(say) if series else [handle]
@@ -93,16 +90,15 @@ def approve(
     say_all(command_lines(handle, command, dataset))
     what = f"the {counted(len(listed), 'job')} above" if series else "it"
     if reads_own_data(handle.consortium.file, handle.terms(dataset), dataset):
-        questions.ask(f"approve {what}, for the data that your script reads?")
+        ask(f"approve {what}, for the data that your script reads?", yes=yes)
     else:
-        questions.ask(f"check this member's dataset {dataset or handle.dataset()}, and approve {what}?")
+        ask(f"check this member's dataset {dataset or handle.dataset()}, and approve {what}?", yes=yes)
 
     def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
         for line in (*(f"warning: {line}" for line in checked.warnings), *checked.notes):
             say(line)
         if checked.warnings:
-            questions.ask("approve it all the same?")
-        questions.verify_no_late_refusal()
+            ask("approve it all the same?", yes=yes)
         allow(listed, command)
 
     from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
@@ -113,16 +109,11 @@ def approve(
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()
     say(f"approved {what}" if series else f"approved job {handle.id[:8]}; {status}")
-    if not questions.is_given:
-        say(
-            "approved without a terminal or an answer; in a program, write --yes; "
-            f"to leave: p2pfl refuse {quoted(folder)} {handle.id[:8]}{' --series' if series else ''}"
-        )
     say(f"the members that have approved use these local {datasets_text(view.datasets)}")
     warn_if_peer_is_down(handle)
 
 
-def _confirm_command(jobs: list["JobHandle"], questions: Consent) -> None:
+def _confirm_command(jobs: list["JobHandle"], *, yes: bool) -> None:
     """Let `p2pfl run --follow` start jobs of one series that this member has approved already."""
     from p2pfl.commands.text.jobs import command_lines
     from p2pfl.node.consortium.followed_commands import allow, command_of
@@ -130,8 +121,7 @@ def _confirm_command(jobs: list["JobHandle"], questions: Consent) -> None:
     command = command_of(jobs[0])
     say_all(command_lines(jobs[0], command))
     ids = ", ".join(job.id[:8] for job in jobs)
-    questions.ask(f"you have approved {ids} already; start this command?")
-    questions.verify_no_late_refusal()
+    ask(f"you have approved {ids} already; start this command?", yes=yes)
     allow(jobs, command)
     say(f"confirmed the command for {ids}")
 

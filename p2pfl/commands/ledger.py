@@ -11,7 +11,7 @@ import typer
 
 from p2pfl.commands.answering import Yes
 from p2pfl.commands.common import AsJson, MemberFolder, emit, say
-from p2pfl.commands.consent import Consent
+from p2pfl.commands.consent import ask
 from p2pfl.commands.job_common import say_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
@@ -24,7 +24,6 @@ ledger_app = typer.Typer()
 
 @ledger_app.command(epilog="Next: an auditor runs p2pfl verify FILE, on the file of --output.")
 def ledger(
-    context: typer.Context,
     folder: MemberFolder = Path(),
     *,
     output: Annotated[
@@ -47,7 +46,7 @@ def ledger(
     if modes.count(True) > 1 or (confirm and job is not None):
         raise InvalidConfig("--confirm, --json and --output do not go together; choose one")
     if confirm:
-        _confirm_restored_folder(context, consortium, yes=yes)
+        _confirm_restored_folder(consortium, yes=yes)
     elif output is not None:
         written = consortium.export_ledger(output) if job is None else consortium.job(job).passport(output)
         say(f"{written}: {'the ledger' if job is None else 'the passport'}, sealed by {consortium.name}")
@@ -75,7 +74,7 @@ def _show_entries(consortium: "Consortium", job: str | None, *, as_json: bool) -
         say_all(entry_lines(file, entries))
 
 
-def _confirm_restored_folder(context: typer.Context, consortium: "Consortium", *, yes: bool) -> None:
+def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
     """Let a member whose folder was restored from a backup sign and run jobs again, after telling the risks.
 
     The backup lacks the ledger's latest entries, so the member may have forgotten jobs that it took part in. Its peer
@@ -106,10 +105,7 @@ def _confirm_restored_folder(context: typer.Context, consortium: "Consortium", *
         say("all access to the web UI will end, since the backup may predate a revocation; p2pfl page gives it anew")
     for person in access.people():
         say(f"{person.name} will lose the roles: {', '.join(person.roles)}")
-    consent = Consent(context, yes=yes)
-    consent.ask("sign and run jobs again?")
-    if incomplete and not consent.is_given:
-        raise InvalidConfig(f"not confirmed: wait with `p2pfl serve` for the entries of {incomplete[0]}, or add --yes")
+    ask("sign and run jobs again?", yes=yes)
     access.remove_everybody()  # first, because the page opens as soon as the folder is confirmed
     file.confirm()
     say(f"confirmed, with {counted(len(file.ledger.entries), 'line')} in the ledger")

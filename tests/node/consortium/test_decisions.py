@@ -57,13 +57,13 @@ def test_the_commands_say_whom_a_job_waits_for(banks, p2pfl, tmp_path):
     assert "needs 2 members, and only bank-a approved" in p2pfl("start", a, job, code=2)
     banks.carry()
     assert "WAITS FOR YOU" in p2pfl("jobs", b)
-    headings = [line.split(":")[0].strip() for line in p2pfl("approve", b, job).splitlines()[2:8]]
+    headings = [line.split(":")[0].strip() for line in p2pfl("approve", "--yes", b, job).splitlines()[2:8]]
     assert headings == ["it reads", "it sends", "others learn", "noise", "code", "who takes part"]
     assert "only bank-a, who proposed it" in p2pfl("withdraw", b, job, code=2)
     banks.carry()
     assert "starts with bank-a, bank-b" in p2pfl("start", a, job)
     banks.carry()
-    assert "has started without bank-c" in p2pfl("approve", c, job, code=2)
+    assert "has started without bank-c" in p2pfl("approve", "--yes", c, job, code=2)
     p2pfl("withdraw", a, job)
     assert [each["state"] for each in json.loads(p2pfl("jobs", a, "--json"))["jobs"]] == ["withdrawn"]
 
@@ -130,7 +130,7 @@ def test_a_failed_check_stays_in_sight_of_its_member_and_of_no_other(banks, p2pf
     before = p2pfl("jobs", a, job.id)
     assert "ask bank-b, bank-c: a member whose data fails" in before
     banks.add_dataset("bank-b", "bad", "bad.csv", is_bad=True)
-    p2pfl("approve", b, job.id, "--dataset", "bad", code=2)
+    p2pfl("approve", "--yes", b, job.id, "--dataset", "bad", code=2)
     JobFolder.of(banks["bank-b"].file.home, job.id).note_problem("policy 1 does not approve it")  # as its peer does
     banks.carry()
     assert "WAITS FOR YOU: the check failed" in p2pfl("jobs", b)
@@ -260,9 +260,9 @@ def test_a_restored_folder_signs_nothing_until_it_is_confirmed_and_gets_its_cost
     del banks._clients["bank-b"]
     assert banks["bank-b"].file.is_restored == (backup != "with the marker")
     job = banks.propose(epsilon=6.0)
-    assert "seems to be restored" in p2pfl("approve", folder, job.id, code=2)
-    assert "not confirmed" in p2pfl("ledger", folder, "--confirm", code=2)
+    assert "seems to be restored" in p2pfl("approve", "--yes", folder, job.id, code=2)
+    assert "add --yes" in p2pfl("ledger", folder, "--confirm", code=2)
     confirmed = p2pfl("ledger", folder, "--confirm", "--yes")
     assert "may be missing from: bank-a, bank-c" in confirmed
     assert "can show too little as spent" in confirmed
-    assert "is spent; this job would make it 9." in p2pfl("approve", folder, job.id, code=2)
+    assert "is spent; this job would make it 9." in p2pfl("approve", "--yes", folder, job.id, code=2)

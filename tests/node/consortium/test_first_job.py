@@ -31,7 +31,7 @@ def test_a_weighted_script_job_needs_no_file_and_says_what_it_reveals(banks, p2p
     charter = job.terms().charter
     assert (charter.task.source, charter.rounds) == ("script", 3)
     assert (charter.averaging.samples_max, charter.averaging.weight_classes) == (5000, None)
-    shown = p2pfl("approve", banks.folders["bank-b"], job.id)
+    shown = p2pfl("approve", "--yes", banks.folders["bank-b"], job.id)
     for words in ("examples, at most 5000", "closely how many rows you have", "nearly equals your update"):
         assert words in shown
     assert "in place of" not in shown

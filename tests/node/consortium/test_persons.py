@@ -83,7 +83,7 @@ def test_the_unit_before_an_approval_is_that_of_the_chosen_data_set(banks, p2pfl
     banks = with_settings(banks, "bank-b", datasets={"loans": PERSONS, "plain": ROWS | {"path": "copy.csv"}})
     folder = banks.folders["bank-b"]
     (folder / "copy.csv").write_bytes((folder / "loans.csv").read_bytes())
-    printed = p2pfl("approve", banks.folders["bank-b"], proposed(banks).id, "--dataset", "plain")
+    printed = p2pfl("approve", "--yes", banks.folders["bank-b"], proposed(banks).id, "--dataset", "plain")
     assert "for each row" in printed
     assert "any one person" not in printed
 

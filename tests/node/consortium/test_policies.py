@@ -138,14 +138,14 @@ def test_no_line_below_the_header_changes_an_answer(banks, tail):
 def test_a_person_is_warned_of_what_is_clipped_and_the_approval_shows_none_of_it(banks, p2pfl):
     edit_table(banks, lambda table: table.assign(income=table.income * 100))
     job = training(banks)
-    assert "warning: 'income': outside 0 to 100000" in p2pfl("approve", banks.folders["bank-b"], job.id)
+    assert "warning: 'income': outside 0 to 100000" in p2pfl("approve", "--yes", banks.folders["bank-b"], job.id)
     assert banks["bank-b"].file.find(job.id).first(Approve, "bank-b").conditions.keys() == {DIVERGENCES, BOUND}
 
 
 def test_commands_and_their_json_give_the_verdict(banks, p2pfl):
     job, folder = proposed(banks, target="default", averaging={"audit": "off"}), banks.folders["bank-b"]
-    for command in ("jobs", "approve"):
-        printed = p2pfl(command, folder, job.id)
+    for command in (["jobs"], ["approve", "--yes"]):
+        printed = p2pfl(*command, folder, job.id)
         assert "verdict   bounded by noise. This job has record-level differential privacy" in printed
         assert "WEAKER    sums are not checked" in printed
     judgment = json.loads(p2pfl("jobs", folder, job.id, "--json"))["judgment"]
@@ -361,10 +361,11 @@ def test_a_failed_check_of_release_0_4_still_counts(banks):
         answer(banks, banks.propose())
 
 
-def test_a_piped_no_approves_nothing(banks, p2pfl, monkeypatch):
+@pytest.mark.parametrize("answer", ["n\n", ""])
+def test_a_piped_no_or_empty_input_approves_nothing(banks, p2pfl, monkeypatch, answer):
     job = banks.propose()
-    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
-    assert "is not yes" in p2pfl("approve", banks.folders["bank-b"], job.id, code=2)
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    assert "add --yes" in p2pfl("approve", banks.folders["bank-b"], job.id, code=2)
     assert banks["bank-b"].file.find(job.id).first(Approve, "bank-b") is None
 
 

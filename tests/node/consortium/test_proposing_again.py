@@ -18,8 +18,8 @@ def test_approve_takes_the_data_set_of_the_proposers_name_and_says_when_it_has_n
     for name in BANKS[:2]:
         change_settings(banks[name].file.home, STROKE)
     job = banks.propose(dataset="stroke")
-    assert 'on its dataset "stroke"' in p2pfl("approve", banks.folders["bank-b"], job.id)
-    said = p2pfl("approve", banks.folders["bank-c"], job.id)
+    assert 'on its dataset "stroke"' in p2pfl("approve", "--yes", banks.folders["bank-b"], job.id)
+    said = p2pfl("approve", "--yes", banks.folders["bank-c"], job.id)
     assert "bank-a has proposed it on its dataset stroke, and this member gives loans" in said
     banks.carry()
     assert job.datasets == {"bank-a": "stroke", "bank-b": "stroke", "bank-c": "loans"}
@@ -37,7 +37,7 @@ def test_another_data_set_than_the_meant_one_is_told_and_no_policy_gives_it(bank
     file = banks["bank-b"].file
     with pytest.raises(InvalidConfig, match="it is for the dataset default, and bank-a has proposed the job on stroke"):
         policy_for(file, file.find(job.id))
-    assert "and this member gives default" in p2pfl("approve", file.home.path, job.id, "--dataset", "default")
+    assert "and this member gives default" in p2pfl("approve", "--yes", file.home.path, job.id, "--dataset", "default")
 
 
 def test_a_study_is_proposed_again_with_all_that_is_not_changed(banks, p2pfl):

@@ -87,7 +87,7 @@ def test_a_member_that_was_away_fetches_the_result_and_a_restored_one_waits(tmp_
         living.until(lambda: len(living["bank-d"].peer.fetched) == 3 and "seems restored" in living.log("bank-d"))
         assert living["bank-d"].job(job.id).state == "running"
         assert not living.children("bank-d")
-        p2pfl("ledger", folder, "--confirm")
+        p2pfl("ledger", folder, "--confirm", "--yes")
         living.finish(job)
         assert living["bank-d"].job(job.id).view().result == job.view().result
         assert "AUC" in p2pfl("evaluate", folder, "--job", job.id)
