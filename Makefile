@@ -144,7 +144,7 @@ quick-rest: venv
 
 test-smoke: venv
 	$(BIN)/python -m pytest -m long --timeout 900 tests/docs/test_quickstart.py \
-	    'tests/released/test_upgrading.py::test_scripts_train_beside_a_member_on_an_older_release[51199546-approves]' \
+	    'tests/released/test_upgrading.py::test_scripts_train_beside_a_member_on_the_last_release[approves]' \
 	    tests/simulation/test_link_soak.py::test_drawn_jobs_keep_the_promises
 
 # The environment is new each time, because an installer keeps the versions that it finds.

@@ -21,7 +21,7 @@ SCRIPT = """
 import sys, torch, p2pfl
 from safetensors.torch import save_file
 model = torch.nn.Linear(2, 1, bias=False)
-with p2pfl.join(model=model) as federation, torch.no_grad():  # Release 0.5.0 needs `with`.
+with p2pfl.join(model=model) as federation, torch.no_grad():
     for round in federation:
         model.weight += 0.1 * (float(sys.argv[1]) - model.weight)
 save_file(model.state_dict(), "trained.safetensors")
@@ -56,7 +56,6 @@ def run_script_job(folder, environments, targets, *options, forwarding=None, pro
 
     with Living(homes, environments) as living, ExitStack() as cleanup:
         proposer = living.start()["bank-a"]
-        living.until(lambda: len(proposer.peer.releases) == len(targets) - 1, "the releases are known")
         if propose is None:
             command("bank-a", "propose", "--start", start, "--rounds", str(ROUNDS), *options)
         else:

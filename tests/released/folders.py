@@ -10,6 +10,8 @@ import pytest
 from tests.released.answers import output, unpack
 
 HERE = Path(__file__).parent
+LAST_RELEASE = HERE / "3c143719"
+"""The one release whose programs, commands and names must still work."""
 BANKS = ("bank-a", "bank-b", "bank-c")
 
 
@@ -19,21 +21,12 @@ class Release:
 
     Attributes:
         stopped_at: the number of rounds that the members in `half/` have made.
-        programs: files that run as programs.
-        tasks: tasks in `examples/`.
     """
 
     stopped_at: int
-    programs: tuple[str, ...]
-    tasks: tuple[str, ...]
 
 
-RELEASES = {
-    "5d62572": Release(
-        9, ("program.py", "examples/lab.py"), ("own_task.py:SmallCnn", "next_character.py:NextCharacter")
-    ),
-    "1a3f03c": Release(8, ("program.py", "examples/lab.py", "examples/engine.py"), ("own_task.py:SmallCnn",)),
-}
+RELEASES = {"5d62572": Release(9), "1a3f03c": Release(8)}
 RELEASED = [HERE / commit for commit in sorted(RELEASES)]
 each_release = pytest.mark.parametrize("released", RELEASED, ids=lambda released: released.name)
 

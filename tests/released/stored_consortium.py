@@ -29,13 +29,12 @@ def job_ids():
 
 def scores(job, table="new.csv", *options):
     output("predict", "bank-a", table, "--job", job_ids()[job], "--output", f"{job}.csv", *options)
-    column = "p_yes" if job.startswith("vertical") else "p(yes)"
-    return [float(row[column]) for row in csv.DictReader(Path(f"{job}.csv").read_text("utf-8-sig").splitlines())][:5]
+    return [float(row["p(yes)"]) for row in csv.DictReader(Path(f"{job}.csv").read_text("utf-8-sig").splitlines())][:5]
 
 
-def exported(job, member="bank-b"):
+def exported(job, member="bank-b", *options):
     """Return the name and the L1 norm of each exported tensor, and of the totals that are exported beside them."""
-    output("export", member, f"{job}.safetensors", "--job", job_ids()[job])
+    output("export", member, f"{job}.safetensors", "--job", job_ids()[job], *options)
     files = sorted(Path().glob(f"{job}*.safetensors")) if job == "shared-metrics" else [f"{job}.safetensors"]
     tensors = [each for file in files for each in sorted(safetensors.numpy.load_file(file).items())]
     return [[name, float(abs(tensor).sum())] for name, tensor in tensors]
@@ -81,6 +80,7 @@ def answers_without_peers(recorded):
         "keys of the summary": summary_keys,
         "the ring's model": partial(norms, "own-algorithm", "bank-c"),
         "the series": series,
+        "own statistics": partial(exported, "own-statistics", "bank-c", "--own-statistics"),
         **{job: partial(exported, job) for job in EXPORTED},
     }
     states = {f"state of {name}": str(bank.job(job).state) for name, job in jobs.items() if name != "half"}
@@ -121,6 +121,7 @@ def answers_with_peers():
         for job, option, *more in (
             ("adapter", "--like"),
             ("personal-layers", "--continue"),
+            ("shared-metrics", "--continue"),
             ("private-script", "--continue", "--epsilon", "1"),
         ):
             if job in jobs:

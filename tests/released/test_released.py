@@ -1,8 +1,7 @@
-"""Folders, programs and commands of released versions still work. README.md says what is stored here."""
+"""The folders of release 0.1.0 still open, and built-in tasks compute what they did."""
 
 import csv
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -12,16 +11,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import click
 import pytest
-import typer.main
 
-from p2pfl import cli
 from p2pfl.core.trace import PeerStarted, RoundEnded
-from p2pfl.learning.baselines import Training, alone
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.learning.task import load_task, read_data
-from p2pfl.learning.vector import initial
+from p2pfl.learning.task import load_task
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.released.answers import answer, output, unpack
 from tests.released.folders import BANKS, HERE, RELEASED, RELEASES, each_release, stopped  # noqa: F401
@@ -34,15 +28,6 @@ ANSWERS = [
 ]
 TRAINED_AGAIN = {"alone", "gain"}
 """What a report measures on models that it trains itself; another processor rounds differently on the way."""
-
-
-def each(kind: str) -> list[Any]:
-    """Return each release with each of its programs or tasks."""
-    return [
-        pytest.param(released, name, id=f"{released.name}-{name}")
-        for released in RELEASED
-        for name in getattr(RELEASES[released.name], kind)
-    ]
 
 
 @pytest.mark.parametrize(("released", "command", "expected"), ANSWERS)
@@ -110,24 +95,6 @@ def test_members_that_the_release_stopped_go_on_where_they_were(
         assert {(event.outcome, len(event.heard)) for event in ended[: stopped_at + 2]} == {("full", 2)}
 
 
-@pytest.mark.long_except("1a3f03c-program.py", "5d62572-program.py")
-@pytest.mark.parametrize(("released", "program"), each("programs"))
-def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) -> None:
-    root = str(HERE.parents[1])
-    ended = subprocess.run(
-        [sys.executable, "-W", "error", str(released / program)], cwd=tmp_path, env={**os.environ, "PYTHONPATH": root},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert (ended.returncode, ended.stderr) == (0, "")
-
-
-@pytest.mark.long
-def test_a_scenario_with_classes_of_its_own_runs_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    output("sweep", str(HERE / "1a3f03c" / "examples" / "own" / "scenario.toml"))
-    assert list(tmp_path.glob("**/summary.json"))
-
-
 @pytest.mark.parametrize(
     ("state", "expected"),
     [
@@ -141,14 +108,6 @@ def test_stored_models_predict_as_the_release_did(state: str, expected: list[flo
     rows = list(csv.DictReader(printed.splitlines()))[:5]
     assert [row["label"] for row in rows] == ["no"] * 5
     assert [float(row["p(yes)"]) for row in rows] == pytest.approx(expected, abs=1e-5)
-
-
-@pytest.mark.parametrize(("released", "source"), each("tasks"))
-def test_tasks_train_unchanged(released: Path, source: str) -> None:
-    task = load_task(source, released / "examples").task
-    data = read_data(task, {"peers": 3, "index": 0})
-    curve = alone(task, data, initial(task, 0), 5, Training(10, 32, 0.0, 0))
-    assert curve[-1]["accuracy"] > curve[0]["accuracy"]
 
 
 @each_release
@@ -173,18 +132,3 @@ def test_each_version_of_a_built_in_task_computes_what_it_did(name: str, version
         _, found = behavior(name, version, sample)
         # Processors round float32 differently.
         check(found, expected, tolerance=1e-4)
-
-
-@each_release
-def test_every_command_is_accepted_with_its_arguments_and_options(released: Path) -> None:
-    for words, accepted in json.loads((released / "commands.json").read_text()).items():
-        command: Any = typer.main.get_command(cli.app)
-        for word in words.split():
-            command = command.get_command(click.Context(command), word)
-            assert command is not None, words
-        options = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
-        assert set(accepted["options"]) <= options, words
-        arguments = [parameter for parameter in command.params if parameter.param_type_name == "argument"]
-        known, added = arguments[: len(accepted["arguments"])], arguments[len(accepted["arguments"]) :]
-        assert len(known) == len(accepted["arguments"]), words
-        assert not any(argument.required for argument in added), words

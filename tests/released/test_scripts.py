@@ -1,53 +1,30 @@
-"""The example scripts of all releases from 0.3.0 on train unchanged."""
+"""The example programs of the last release run unchanged."""
 
 import os
 import re
-import runpy
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
-from p2pfl.trial.local_federation import free_ports
-from tests.environments import python_with
 from tests.models.joining import BANKS, banks, banks_from_file
-from tests.script.stand_in import StandIn
+from tests.released.folders import LAST_RELEASE
 
-EXAMPLES = Path(__file__).parent / "c95508f" / "examples"
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-
-def last_accuracy(printed):
-    return float(re.findall(r"accuracy (\d\.\d+)", printed)[-1])
-
-
-def test_a_loop_trains_with_a_stand_in_for_its_peer(capsys):
-    example = runpy.run_path(str(EXAMPLES / "joined.py"))
-    torch.manual_seed(0)
-    with StandIn(example["network"](), 3).as_peer() as peer:
-        example["main"](0)
-    assert len(peer.answers) == 3
-    assert last_accuracy(capsys.readouterr().out) > 0.7
-
-
-def test_the_library_can_be_imported_from_its_former_place():
-    from p2pfl.node.script.sharing.statistics import secure_sum
-
-    import p2pfl
-    from p2pfl.node.script import joined
-
-    assert (joined.Joined, secure_sum) == (p2pfl.Joined, p2pfl.secure_sum)
-    with pytest.raises(ModuleNotFoundError):
-        import p2pfl.node.script.nothing
+EXAMPLES = LAST_RELEASE / "examples"
+LOOPS = EXAMPLES / "loops"
+TRIAL = [sys.executable, "-m", "p2pfl", "run", "--run", "trial"]
 
 
 def run_together(folder, commands):
     """Return what each command has printed."""
-    path = os.pathsep.join([str(EXAMPLES), str(folder), os.environ.get("PYTHONPATH", "")])
-    variables = os.environ | {"KERAS_BACKEND": "jax", "PYTHONPATH": path}
+    path = os.pathsep.join([str(LOOPS), str(folder), os.environ.get("PYTHONPATH", "")])
+    variables = os.environ | {"PYTHONPATH": path}
     with ExitStack() as stack:
         processes = []
         for command in commands:
@@ -59,44 +36,20 @@ def run_together(folder, commands):
     return printed
 
 
-def verify_one_good_model(printed):
-    accuracies = [last_accuracy(text) for text in printed]
+def verify_equal_files(folder, name):
+    first, *others = map(torch.load, folder.glob(f"trial/federated-*/output/{name}"))
+    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
+
+
+def test_three_of_lightnings_trainers_end_with_one_good_model(tmp_path):
+    save = "import p2pfl, with_lightning; p2pfl.save_model(with_lightning.Digits(), 'start.safetensors')"
+    run_together(tmp_path, [[sys.executable, "-c", save]])
+    banks_from_file(tmp_path, rounds=8)
+    printed = run_together(tmp_path, [[sys.executable, LOOPS / "with_lightning.py", index] for index in "012"])
+    accuracies = [float(re.findall(r"accuracy (\d\.\d+)", text)[-1]) for text in printed]
     assert min(accuracies) == max(accuracies) > 0.7
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    ("example", "model", "environment"),
-    [
-        ("with_numpy", "network", None),
-        ("with_lightning", "Digits", None),
-        ("flax_joined", "network", "jax"),
-        ("keras_joined", "network", "jax"),
-        ("flower_joined", "network", "flwr"),
-    ],
-)
-def test_three_members_run_an_example(example, model, environment, tmp_path):
-    python = sys.executable if environment is None else python_with(environment)
-    save = f"import p2pfl, {example}; p2pfl.save_model({example}.{model}(), 'start.safetensors')"
-    run_together(tmp_path, [[python, "-c", save]])
-    banks_from_file(tmp_path, rounds=8)
-    verify_one_good_model(run_together(tmp_path, [[python, EXAMPLES / f"{example}.py", index] for index in "012"]))
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-def test_two_ranks_train_beside_two_loops(tmp_path):
-    (tmp_path / "plain.py").write_text("from joined import network\n")  # with_ranks.py imports it.
-    banks(tmp_path, runpy.run_path(str(EXAMPLES / "joined.py"))["network"](), rounds=6)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
-    ranks = [*torchrun, f"--master-port={free_ports(1)[0]}", EXAMPLES / "with_ranks.py", "0"]
-    loops = [[sys.executable, EXAMPLES / "joined.py", index] for index in "12"]
-    verify_one_good_model(run_together(tmp_path, [ranks, *loops]))
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
 def test_three_of_hugging_faces_trainers_end_with_one_model(tmp_path):
     import transformers
 
@@ -109,28 +62,42 @@ def test_three_of_hugging_faces_trainers_end_with_one_model(tmp_path):
     banks(tmp_path, model)
     for name, count in zip(BANKS, (20, 25, 35), strict=True):
         (tmp_path / f"{name}.csv").write_text("text,label\n" + "good,1\nbad,0\n" * count)
-    run_together(tmp_path, [[sys.executable, EXAMPLES / "with_trainer.py", f"{name}.csv", "tiny"] for name in BANKS])
+    run_together(tmp_path, [[sys.executable, LOOPS / "with_trainer.py", f"{name}.csv", "tiny"] for name in BANKS])
     first, *others = (load_file(tmp_path / f"{name}-output" / "model.safetensors") for name in BANKS)
     torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
     assert not torch.equal(first["classifier.weight"], model.classifier.weight)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-def test_the_script_of_release_0_4_runs_as_a_trial(tmp_path):
-    script = Path(__file__).parent / "85447b2b" / "examples" / "train.py"
-    run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--rounds", "3", "--run", "trial"]])
-    first, *others = (torch.load(path)["4.weight"] for path in tmp_path.glob("trial/**/federated*/**/digits.pt"))
-    assert len(others) >= 2
-    assert all(torch.equal(first, other) for other in others)
+@pytest.mark.parametrize(
+    ("example", "options"),
+    [
+        ("train.py", []),
+        ("private.py", ["--epsilon", "3"]),
+        ("train.py", ["--set", "training.algorithm=noloco.py:NoLoCo"]),
+    ],
+    ids=["plain", "private", "own algorithm"],
+)
+def test_a_script_runs_as_a_trial(example, options, tmp_path):
+    shutil.copy(EXAMPLES / "own" / "noloco.py", tmp_path)
+    run_together(tmp_path, [[*TRIAL, EXAMPLES / example, "--peers", "3", *options]])
+    verify_equal_files(tmp_path, "digits.pt")
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("example", "options"), [("train.py", []), ("private.py", ["--epsilon", "3"])])
-@pytest.mark.parametrize("commit", ["282977f9", "cda3dfa4", "297df3dc", "0e57cc2b", "51199546"])
-def test_the_scripts_of_later_releases_run_as_trials(commit, example, options, tmp_path):
-    script = Path(__file__).parent / commit / "examples" / example
-    run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "run", script, "--peers", "3", "--run", "trial", *options]])
-    first, *others = map(torch.load, tmp_path.glob("trial/federated-*/output/digits.pt"))
-    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
+def test_the_banks_fit_their_inputs_and_train(tmp_path):
+    run_together(tmp_path, [[sys.executable, "-m", "p2pfl.demo.banks"]])
+    run_together(tmp_path, [[*TRIAL, EXAMPLES / "loans.py", "--sites", "north,south,east", "--", "{site}.csv"]])
+    verify_equal_files(tmp_path, "model.pt")
+
+
+def test_the_hospitals_fit_their_inputs_and_train(tmp_path):
+    run_together(tmp_path, [[sys.executable, EXAMPLES / "study" / "make_sites.py"]])
+    script = EXAMPLES / "study" / "train.py"
+    run_together(tmp_path, [[*TRIAL, script, "--sites", "north,south,east", "--rounds", "30", "--", "{site}.csv"]])
+    verify_equal_files(tmp_path, "model.pt")
+
+
+def test_a_loop_task_runs_in_the_simulator(tmp_path):
+    settings = ["--set", f"task={LOOPS / 'gan.py'}:Gan", "--set", "training.rounds=2", "--set", "peers=3"]
+    (tmp_path / "gan.toml").touch()
+    run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "simulate", "gan.toml", *settings]])
+    assert list(tmp_path.glob("**/summary.json"))
