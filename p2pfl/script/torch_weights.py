@@ -27,6 +27,7 @@ from p2pfl.script.model.modules import Modules, parts_of, plain_averages_in
 from p2pfl.script.model.quantization import size_observers, watching_ranges
 from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
 from p2pfl.script.optimizers.held_weights import HeldWeights, from_distances, set_train_mode, train_mode_of
+from p2pfl.script.optimizers.kept_format import FORMAT, in_current_format
 from p2pfl.script.optimizers.kept_places import Label, places_in_keep
 from p2pfl.script.optimizers.schedules import is_loader
 from p2pfl.script.optimizers.state import (
@@ -212,17 +213,19 @@ class TorchWeights:
         model_state = self._state()
         states = shards.with_plain_shards(self._held.as_distances(list(map(state_of, self._storables)), model_state))
         self.on_stored(states)
-        groups = [groups_of(each, model_state) for each in self.keep]
-        kept: dict[str, object] = {"kinds": self._kinds(), "states": states, "groups": groups, "rates": self._rates}
-        kept["names"] = [names_in(each, model_state) for each in self.keep]
-        kept["dtypes"] = self._dtypes()
-        kept["modes"] = list(map(train_mode_of, self.keep))
-        if self._held.names:
-            kept["held"] = sorted(self._held.names)
-        if counters:
-            kept["counters"] = counters
-        if progress:
-            kept["progress"] = dict(sorted(progress.items()))
+        kept = {
+            "format": FORMAT,
+            "kinds": self._kinds(),
+            "states": states,
+            "groups": [groups_of(each, model_state) for each in self.keep],
+            "rates": self._rates,
+            "names": [names_in(each, model_state) for each in self.keep],
+            "modes": list(map(train_mode_of, self.keep)),
+            "dtypes": self._dtypes(),
+            "held": sorted(self._held.names),
+            "counters": counters,
+            "progress": dict(sorted((progress or {}).items())),
+        }
         return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
 
     def restore(self, kept_state: bytes) -> dict[str, Any]:
@@ -230,28 +233,21 @@ class TorchWeights:
         kept = decode(kept_state, [each.device for each in self.model.parameters()])
         if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
             raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
-        progress: dict[str, Any] = kept.get("progress", {})
-        has_count = kept["kinds"][:1] == ["Progress"] and kept["kinds"].count("Progress") > self._kinds().count(
-            "Progress"
-        )
-        if not progress and has_count:  # a trainer's count, up to 0.5.0
-            progress = kept["states"][0]
-            kept = {name: of_objects[1:] for name, of_objects in kept.items()}
+        kept = in_current_format(kept, self._kinds())
         for name, average in plain_averages_in(self.model).items():
-            average.restore_counters(kept.get("counters", {}).get(name, {}))
+            average.restore_counters(kept["counters"].get(name, {}))
         model_state = self._state()
-        names = kept.get("names", [()] * len(kept["kinds"]))  # 0.6.0 has stored none.
         present = [Label(type(each).__name__, names_in(each, model_state)) for each in self.keep]
-        places = places_in_keep(list(map(Label, kept["kinds"], names)), present)
+        places = places_in_keep(list(map(Label, kept["kinds"], kept["names"])), present)
         restored = [self.keep[place] for place in places]
         warn_of_lost_accountant(self.keep, restored)
-        for each, groups in zip(restored, kept.get("groups", ()), strict=False):  # 0.3.0 has stored none.
+        for each, groups in zip(restored, kept["groups"], strict=True):
             restore_groups(each, groups, model_state)
         if not self._has_begun:  # `ScheduleFreeWrapper` stores no mode. Without a state, a switch moves no weight.
-            for each, mode in zip(restored, kept.get("modes", ()), strict=False):  # 0.8.0 has stored none.
+            for each, mode in zip(restored, kept["modes"], strict=True):
                 set_train_mode(each, mode)
         states = from_distances(shards.with_sharded_tensors(kept["states"], model_state.values()), model_state)
-        self._held.names.update(kept.get("held", ()))
+        self._held.names.update(kept["held"])
         for kind, place, state in zip(kept["kinds"], places, states, strict=True):
             if self._has_begun and is_loader(self.keep[place]):
                 continue  # The script would go on with its iterator, which the loader's state would no longer follow.
@@ -262,10 +258,10 @@ class TorchWeights:
                     f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
                     "was then"
                 ) from error
-            if kept.get("dtypes") == self._dtypes():
+            if kept["dtypes"] == self._dtypes():
                 restore_dtypes(self._storables[place], state)
-        correct_rates(restored, kept.get("rates", ()))  # 0.4.0 has stored none.
-        return progress
+        correct_rates(restored, kept["rates"])
+        return dict(kept["progress"])
 
     def _dtypes(self) -> list[str]:
         return sorted({str(each.dtype) for each in self.model.parameters()})

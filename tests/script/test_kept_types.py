@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler, swa_utils
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.tensor_codec import encode
 from p2pfl.script.frameworks import weights_of
+from p2pfl.script.optimizers.kept_format import FORMAT, in_current_format
 from tests.script.small_loop import network
 
 Pair = namedtuple("Pair", "first second")
@@ -185,3 +186,8 @@ def test_the_plain_dicts_of_earlier_releases_get_their_types_back(wrappers):
         return encode({"kinds": [type(each).__name__ for each in keep], "states": states}, "")
 
     verify_twins(scheduled(lr_scheduler.MultiStepLR, wrappers), 1, store=store)
+
+
+def test_a_state_of_a_later_release_is_refused():
+    with pytest.raises(InvalidConfig, match="upgrade p2pfl"):
+        in_current_format({"format": FORMAT + 1}, [])

@@ -17,6 +17,7 @@ from torch.optim import lr_scheduler
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.starting_point import KINDS
+from p2pfl.learning.tensors.tensor_codec import encode
 from p2pfl.node.disk.script_notes import Length
 from p2pfl.script import frameworks, window
 from p2pfl.script.callbacks.rounds import TrainerRounds
@@ -322,7 +323,9 @@ def test_plain_arrays_go_on_with_their_count():
 def test_states_of_0_5_0_give_a_count(of_trainer, count):
     model, optimizer = with_optimizer()
     progress = type("Progress", (), {"state_dict": lambda _: {"steps": 5}, "load_state_dict": None})()
-    stored = b"".join(frameworks.weights_of(model, [progress, optimizer] if of_trainer else [optimizer]).kept_state())
+    keep = [progress, optimizer] if of_trainer else [optimizer]
+    states = {"kinds": [type(each).__name__ for each in keep], "states": [each.state_dict() for each in keep]}
+    stored = encode(states, "")
     with peer_of(4).as_peer() as peer:
         peer.numbers = [2, 3]
         peer.answers = [{"kept": stored}]
