@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from p2pfl.script.saving import save_model as save_model
     from p2pfl.script.sharing.statistics import fit as fit
     from p2pfl.script.sharing.statistics import secure_sum as secure_sum
+    from p2pfl.script.stops import allow as allow
     from p2pfl.script.warning import ScriptWarning as ScriptWarning
 
 __version__ = version("p2pfl-mesh")
@@ -45,6 +46,7 @@ __all__ = [
     "ScriptWarning",
     "Task",
     "__version__",
+    "allow",
     "fit",
     "join",
     "join_flower",
@@ -74,6 +76,7 @@ _HOMES = {
     "save_model": "p2pfl.script.saving",
     "fit": "p2pfl.script.sharing.statistics",
     "secure_sum": "p2pfl.script.sharing.statistics",
+    "allow": "p2pfl.script.stops",
     "ScriptWarning": "p2pfl.script.warning",
     "ImageFolder": "p2pfl.learning.tasks.images",
     "Run": "p2pfl.lab.results.runs",

@@ -81,6 +81,12 @@ def _seed_for_test(request):
     _seed_torch(request.node.nodeid)
 
 
+@pytest.fixture(autouse=True)
+def _nothing_allowed():
+    yield
+    os.environ.pop("P2PFL_ALLOW", None)
+
+
 @pytest.fixture
 def p2pfl(capsys, monkeypatch, tmp_path):
     """Return a `Commands` that runs in an empty folder."""

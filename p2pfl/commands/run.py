@@ -33,6 +33,14 @@ FollowedCommand = Annotated[
         "without a shell, and must end its work on SIGTERM."
     ),
 ]
+Allowed = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--allow",
+        metavar="KIND",
+        help="Go on despite a mistake of this kind, which its error names. Repeat it for several kinds.",
+    ),
+]
 USUAL_PEERS = 4
 USUAL_ROUNDS = 10
 MAX_PEERS = 32
@@ -136,6 +144,7 @@ def run(
     ] = False,
     dataset: FollowedDataset = None,
     command: FollowedCommand = None,
+    allowed: Allowed = None,
 ) -> None:
     """Federate your training script: in a local trial, or as a real member.
 
@@ -145,6 +154,7 @@ def run(
 
     With --config, the script trains on your own data, in a job that you have approved.
     """
+    _allow(allowed)
     if not follow:
         refuse_options(context, ("dataset", "command"), "applies only with --follow")
     if config is not None:
@@ -205,6 +215,13 @@ def run(
     else:
         result, folder = _run_trial(settings, folder, debug=bool(context.obj))
         _show(context, result, folder, settings)
+
+
+def _allow(kinds: list[str] | None) -> None:
+    if kinds:
+        from p2pfl.script.stops import allow
+
+        allow(*kinds)
 
 
 def _follow(

@@ -124,7 +124,12 @@ def own_output() -> Path | None:
 
 def trial_output() -> Path | None:
     """Return the folder of a trial's copy or of `--alone`, whose checkpoints would overwrite others'; else None."""
-    return own_output() if own_role() is not None or ALONE in os.environ else None
+    return own_output() if is_rehearsal() else None
+
+
+def is_rehearsal() -> bool:
+    """Return whether this process is a trial's copy or trains `--alone`, so that no other member notices it."""
+    return TRIAL in os.environ or ALONE in os.environ
 
 
 def own_role() -> Role | None:

@@ -20,6 +20,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
     Pooled,
+    Request,
     Train,
     TrainAnswer,
 )
@@ -42,8 +43,10 @@ from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
 from p2pfl.script.position import Next, Plan, Position, action_after_job, rounds_left_out
 from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
+from p2pfl.script.role import is_rehearsal
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
+from p2pfl.script.stops import allowed_kinds, standing, verify_not_stopped
 from p2pfl.script.warning import show, warn
 from p2pfl.script.window import IGNORES_WINDOW, Ranks, Window
 
@@ -77,6 +80,7 @@ class Session:
         own_statistics: bool = False,
         has_trainer: bool = False,
     ) -> None:
+        standing.stopped_by = None
         self._link = link
         self.weights = weights
         self._has_summed = has_summed
@@ -225,6 +229,7 @@ class Session:
             self._end_private()
             self.end_report.has_result &= not has_failed
             self.watch.leave(has_failed=has_failed)
+            standing.hides_rows = False
 
     def _all_rounds(self) -> Generator[int, None, None]:
         self.disconnect()
@@ -322,8 +327,7 @@ class Session:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
         message: Answer = self._hello()
         stage = "at the start"
-        # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
-        while (request := self._link.exchange(message, self._load)) is not None:
+        while (request := self._exchange(message)) is not None:
             self.watch.read_constants()
             for warning in request.warnings:
                 show(warning)
@@ -357,6 +361,12 @@ class Session:
                 stage = f"after round {request.round + 1} of {self.training.rounds}"
             else:
                 message = self._statistics.evaluate(self.evaluation, request, stage)
+
+    def _exchange(self, message: Answer) -> Request | None:
+        """Send the message, wait for the next request, and write its tensors into the model."""
+        verify_not_stopped()
+        standing.hides_rows = self.terms.charter.privacy is not None and not is_rehearsal()
+        return self._link.exchange(message, self._load)
 
     def _restore(self, request: Train) -> None:
         """After a restart, give the objects in `keep` their stored states."""
@@ -395,6 +405,7 @@ class Session:
 
     def _read_charter(self) -> None:
         self.terms = self._link.terms()
+        standing.only_warns = self.terms.only_warns
         verify_received(self.terms.charter.parameters, "p2pfl.join")
         self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
         self._constant_names = frozenset(self.terms.constants)
@@ -441,6 +452,7 @@ class Session:
             total_steps=self.total_steps,
             own_statistics=self._statistics.is_wanted,
             described=self.described,
+            allowed=sorted(allowed_kinds()),
             # After a restart, only the average shows which weights are pruned.
             validates=self.outer_step.can_wait or not self.position.has_had_round,
         )

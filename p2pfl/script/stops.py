@@ -1,9 +1,18 @@
-"""Stops a script for a mistake that would give a wrong model, unless its user has allowed that kind."""
+"""Stops a script for a mistake that would give a wrong model, unless its user has allowed that kind.
+
+Invariant: a script that has been stopped in a `join` sends nothing more, even if it catches the error. To its
+peer and the other members, it has crashed.
+"""
 
 import os
+import threading
+from dataclasses import replace
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.script.warning import Mistake, record, warn
+from p2pfl.node.disk.mistakes_file import Mistake
+from p2pfl.script.privacy.rules import warn_of_data
+from p2pfl.script.stop_kinds import ALLOWABLE, OF_PRIVACY, WITHOUT_ROWS, verify_allowable
+from p2pfl.script.warning import record, warn
 
 ALLOWED_VARIABLE = "P2PFL_ALLOW"
 """The allowed kinds, separated by commas. In the environment, they reach further ranks and a trial's copies."""
@@ -13,23 +22,68 @@ class ScriptStopped(InvalidConfig):
     """A mistake has stopped the script before it sent anything. The message names the cause, and what to do."""
 
 
+class _Standing(threading.local):
+    """Each thread has its own, because threads may train for different members.
+
+    Attributes:
+        only_warns: see `Terms.only_warns`.
+        hides_rows: whether the script has joined a real job with DP, whose other members would notice a stop.
+        stopped_by: what has stopped it since it called `join`.
+    """
+
+    only_warns = False
+    hides_rows = False
+    stopped_by: Mistake | None = None
+
+
+standing = _Standing()
+
+
 def allow(*kinds: str) -> None:
-    """Let the script go on despite findings of these kinds, which then only warn. Each such error names its kind."""
+    """Let the script go on despite mistakes of these kinds, which then only warn. Call it before `fit` and `join`.
+
+        p2pfl.allow("gradients-not-cleared")
+
+    It does what `p2pfl run --allow KIND` does, for this process and those that it starts. Each error that it can
+    lift names its kind, and `p2pfl jobs` shows what was allowed. It never lifts a privacy bound.
+
+    Raises:
+        InvalidConfig: a kind is unknown, or protects privacy.
+    """
+    for kind in kinds:
+        verify_allowable(kind)
     os.environ[ALLOWED_VARIABLE] = ",".join(sorted(allowed_kinds() | set(kinds)))
 
 
 def allowed_kinds() -> set[str]:
-    return set(filter(None, os.environ.get(ALLOWED_VARIABLE, "").split(",")))
+    return ALLOWABLE.intersection(os.environ.get(ALLOWED_VARIABLE, "").split(","))
 
 
 def stop(mistake: Mistake) -> None:
-    """Record a mistake, and stop the script. If its kind is allowed, warn and return.
+    """Record a mistake, and stop the script. If its kind is allowed, or the job makes an exception, warn and return.
 
     Raises:
-        ScriptStopped: unless the kind is allowed.
+        ScriptStopped: otherwise.
     """
-    if mistake.kind in allowed_kinds():
+    if standing.hides_rows and mistake.kind not in WITHOUT_ROWS:
+        warn_of_data(mistake)
+    elif mistake.kind in allowed_kinds():
+        warn(replace(mistake, outcome="allowed"))
+    elif standing.only_warns:
         warn(mistake)
-        return
-    record(mistake)
-    raise ScriptStopped(f"{mistake}. If you mean it, run with --allow {mistake.kind}")
+    else:
+        standing.stopped_by = mistake
+        record(replace(mistake, outcome="stopped"))
+        raise error_for(mistake)
+
+
+def verify_not_stopped() -> None:
+    """Raise the error again, which the script or a library has caught. Call it before anything is sent."""
+    if standing.stopped_by is not None and standing.stopped_by.kind not in allowed_kinds():
+        raise error_for(standing.stopped_by)
+
+
+def error_for(mistake: Mistake) -> ScriptStopped:
+    if mistake.kind in OF_PRIVACY:
+        return ScriptStopped(str(mistake))
+    return ScriptStopped(f"{mistake}; if you mean it, run with --allow {mistake.kind}")

@@ -43,6 +43,11 @@ ENDED_SHOWN = 20
 """How many of the jobs that have ended are listed without `--all`."""
 TITLE_SHOWN = 40
 """The most characters of a title in the list."""
+_MISTAKE_LINES = {
+    "warned": "WARNING on your script: {line}",
+    "allowed": "WARNING on your script (you have allowed {kind}): {line}",
+    "stopped": "ERROR in your script ({kind}): {line}",
+}
 
 
 def fact_lines(facts: list[Fact]) -> list[str]:
@@ -151,6 +156,8 @@ def _line_status(consortium: Consortium, line: ListedJob) -> str:
 
 
 def _status(consortium: Consortium, view: JobView) -> str:
+    if stops := [each for each in view.mistakes if each.outcome == "stopped"]:
+        return f"ERROR in your script ({stops[-1].kind}); {_progress(consortium, view)}"
     if view.passed_over:
         return "PASSED OVER by run --follow"
     if view.script_failure:
@@ -245,7 +252,7 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
             lines.append(f"WARNING: {different}")
         run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
         lines += [f"WARNING: {warning}" for warning in read_warnings(run)]
-    lines += [f"WARNING on your script: {mistake.line}" for mistake in view.mistakes]
+    lines += [_MISTAKE_LINES[each.outcome].format(line=each.line, kind=each.kind) for each in view.mistakes]
     lines += _script_lines(view)
     if view.state.is_open:
         lines += _peer_warnings(job.consortium)

@@ -3,6 +3,7 @@
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Literal
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -30,12 +31,14 @@ class Mistake:
         problem: what is wrong, and what follows from it.
         advice: what to do; may be empty.
         caller: the function that it concerns, with which the script's warning begins.
+        outcome: `warned`, `stopped`, or `allowed` if it would have stopped the script.
     """
 
     kind: str
     problem: str
     advice: str
     caller: str = "p2pfl.join"
+    outcome: Literal["warned", "stopped", "allowed"] = "warned"
 
     def format(self, **values: object) -> "Mistake":
         """Fill in the placeholders of the problem and the advice."""
@@ -60,7 +63,7 @@ MISTAKES = TypeAdapter(list[Mistake])
 
 def has_room(known: list[Mistake], mistake: Mistake) -> bool:
     """Return whether a mistake is new, and within the limits of a list."""
-    alike = [each for each in known if each.kind == mistake.kind]
+    alike = [each for each in known if (each.kind, each.outcome) == (mistake.kind, mistake.outcome)]
     return mistake not in alike and len(alike) < MAX_OF_KIND and len(known) < MAX_MISTAKES
 
 
@@ -75,7 +78,24 @@ def read_mistakes(run: Path) -> list[Mistake]:
 def add_mistake(run: Path, mistake: Mistake) -> None:
     """Store a mistake, unless the run was cleaned. This never fails: a row may be the cause, and none may end a run."""
     known = read_mistakes(run)
-    mistake = Mistake(**{name: printable(text)[:MAX_CHARACTERS] for name, text in vars(mistake).items()})
+    mistake = MISTAKES.validate_python(
+        [{name: printable(text)[:MAX_CHARACTERS] for name, text in vars(mistake).items()}]
+    )[0]
     if run.is_dir() and has_room(known, mistake):
-        with suppress(InvalidConfig):
-            write_atomic(run / MISTAKES_FILE, MISTAKES.dump_json([*known, mistake], indent=1), KEY_MODE)
+        _write(run, [*known, mistake])
+
+
+def last_stop(run: Path) -> Mistake | None:
+    """Return what has stopped the run's script; None if another has taken over since, or none was stopped."""
+    return next((each for each in reversed(read_mistakes(run)) if each.outcome == "stopped"), None)
+
+
+def forget_stops(run: Path) -> None:
+    """Note that another script takes over. If it has the same mistake, that is stored again."""
+    if last_stop(run) is not None:
+        _write(run, [each for each in read_mistakes(run) if each.outcome != "stopped"])
+
+
+def _write(run: Path, mistakes: list[Mistake]) -> None:
+    with suppress(InvalidConfig):
+        write_atomic(run / MISTAKES_FILE, MISTAKES.dump_json(mistakes, indent=1), KEY_MODE)

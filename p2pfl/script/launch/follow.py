@@ -22,6 +22,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.script_client import LastingConsortium
 from p2pfl.node.consortium.script_runs import ScriptRun, keep_run, missed_job, working_on
 from p2pfl.node.disk.home import open_home
+from p2pfl.node.disk.mistakes_file import forget_stops, last_stop
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.script.arguments import named_in
@@ -29,6 +30,7 @@ from p2pfl.script.launch.child_process import POLL_SECONDS
 from p2pfl.script.launch.job_run import Exit, output_path, remaining, run_job, verify_outputs
 from p2pfl.script.links.job_choice import needs_script
 from p2pfl.script.runner import Script
+from p2pfl.script.stops import error_for
 
 ATTEMPTS = 3
 RETRY_SECONDS = 20.0
@@ -187,10 +189,14 @@ class Follower:
         output = str(output_path(job))
         with working_on(home, self._dataset, job.id):
             keep_run(home, job.id, ScriptRun(output=output))
+            forget_stops(self._folder(job).path / RUN_FOLDER)
             try:
                 ended = run_job(self._config, job, self._script, self._arguments, self._tell, gives_way)
             except InvalidConfig as error:  # The follower stays up, since only then is the member notified.
                 ended = Exit(1, str(error))
+            # An operator's command passes no error on, and another start would only be stopped again.
+            if ended.code and not ended.error and (mistake := last_stop(self._folder(job).path / RUN_FOLDER)):
+                ended = Exit(ended.code, str(error_for(mistake)))
             if not job.state.is_open:  # A script that ends earlier has not seen the result, whatever its code.
                 self._note_end(job, output, ended.code)
         return ended

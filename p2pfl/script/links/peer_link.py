@@ -20,13 +20,13 @@ from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.frozen_base import Hashed, base_in
 from p2pfl.node.disk.inputs_file import inputs_text
 from p2pfl.node.disk.locks import try_process_lock
-from p2pfl.node.disk.mistakes_file import add_mistake
+from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, note_script
-from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE
+from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
 from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
-from p2pfl.node.disk.store import make_folder, read_text
+from p2pfl.node.disk.store import make_folder, read_text, write_quickly
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.own_result import lacks_baseline
@@ -91,6 +91,8 @@ class Terms:
         constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
         base: those of the `constants` that the initial model's file has only as hashes.
         inputs: the content of the charter's list of inputs; empty if it has none.
+        only_warns: whether the job has completed a round under a release before 0.11.0. No mistake then stops a
+            script, since a correction amid the job may not fit what it has stored.
     """
 
     charter_text: str
@@ -101,6 +103,7 @@ class Terms:
     constants: list[str] = field(default_factory=list)
     base: dict[str, Hashed] = field(default_factory=dict)
     inputs: str = ""
+    only_warns: bool = False
 
     @cached_property
     def charter(self) -> Charter:
@@ -245,6 +248,11 @@ def _lock(run: Path, cleanup: ExitStack) -> None:
         )
 
 
+def _has_earlier_rounds(run: Path) -> bool:
+    status = None if (run / STOPS_FILE).exists() else progress_in(run)
+    return status is not None and status.rounds > 0
+
+
 class PeerLink:
     """The `Link` of the process that has the member's folder."""
 
@@ -264,7 +272,8 @@ class PeerLink:
         Raises:
             InvalidConfig: the charter or its initial model cannot be read.
         """
-        return read_terms(self._peer.home().charter_path)
+        home = self._peer.home()
+        return replace(read_terms(home.charter_path), only_warns=_has_earlier_rounds(home.run_path))
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`.
@@ -318,6 +327,9 @@ class PeerLink:
             return None
         constants = {}
         if isinstance(answer, Hello):
+            if not _has_earlier_rounds(self._run):
+                write_quickly(self._run / STOPS_FILE, b"")
+            forget_stops(self._run)
             constants = {name: raw for name, raw in self._constants().items() if name not in answer.tensors}
             answer = replace(answer, constants=list(constants))
         try:

@@ -14,9 +14,10 @@ from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.inputs.listing import AFTER_JOIN, Listing, fittings_in, is_transformer
 from p2pfl.script.job_parameters import from_launcher, verify_received
 from p2pfl.script.links.opening import folder_and_job, open_link
-from p2pfl.script.links.peer_link import Link
+from p2pfl.script.links.peer_link import Link, Terms
 from p2pfl.script.role import ALONE, Role, own_role
 from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
+from p2pfl.script.stops import standing
 from p2pfl.script.trial.link import trial_sum
 from p2pfl.script.warning import hold_records, warn
 
@@ -143,7 +144,7 @@ def _listing(member: Member, job: str | None) -> Listing:
             raise InvalidConfig(AFTER_JOIN)
         else:
             with _link_for(member, job) as link:
-                _listings[member] = job, Listing.of_job(link.terms())
+                _listings[member] = job, Listing.of_job(_terms_of(link))
             hold_records()
     return _listings[member][1]
 
@@ -193,11 +194,17 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
         verify_received(from_launcher("all"), CALLER)
         return trial_sum(member, own)
     with _link_for(member, job) as link:
-        terms = link.terms()
+        terms = _terms_of(link)
         verify_received(terms.charter.parameters, CALLER)
         if terms.inputs and member not in _listings:  # A later link would stop a waiting peer.
             _listings[member] = job, Listing.of_job(terms)
         return link.secure_sum(own)
+
+
+def _terms_of(link: Link) -> Terms:
+    terms = link.terms()
+    standing.only_warns = terms.only_warns
+    return terms
 
 
 def _link_for(folder: Path, job: str | None) -> AbstractContextManager[Link]:

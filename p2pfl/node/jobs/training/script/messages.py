@@ -52,6 +52,7 @@ class Hello:
         described: by key, the digests of what the model says of itself; see `described.py`.
         own_statistics: that argument of `p2pfl.join`. It stays with the peer.
         validates: whether its first round is to bring the average, and then a `Start`. Release 0.9.0 knows none.
+        allowed: the kinds of mistakes that its user has allowed. They stay with the peer.
     """
 
     examples: int | None
@@ -68,6 +69,7 @@ class Hello:
     described: Annotated[Mapping[str, Digest], Field(max_length=MAX_DESCRIBED)] = field(default_factory=dict)
     own_statistics: bool = False
     validates: bool = False
+    allowed: Annotated[Sequence[str], Field(max_length=100)] = ()
 
 
 @dataclass

@@ -1,0 +1,34 @@
+"""The kinds of mistakes that stop a script. docs/reference/training.md has a row for each."""
+
+from difflib import get_close_matches
+
+from p2pfl.core.errors import InvalidConfig
+
+OF_PRIVACY = {"schedule-follows-metric"}
+"""They void the job's epsilon, so nothing allows them."""
+WITHOUT_ROWS = OF_PRIVACY | {
+    "buffer-replaced",
+    "gradients-missed",
+    "one-rank-joined",
+    "parameters-outside-model",
+    "schedule-length",
+    "weights-overwritten",
+}
+"""No row can cause or prevent these. Only they stop a script that has joined a job with DP."""
+ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
+    "gradients-not-cleared",
+    "incomplete-keep",
+    "input-far",
+    "local-inputs",
+    "place-lost",
+}
+
+
+def verify_allowable(kind: str) -> None:
+    """Raise `InvalidConfig` unless users may allow this kind."""
+    if kind in OF_PRIVACY:
+        raise InvalidConfig(f"{kind} cannot be allowed, because it voids the job's epsilon; correct the script")
+    if kind not in ALLOWABLE:
+        close = get_close_matches(str(kind), ALLOWABLE, 1)
+        advice = f"did you mean {close[0]}?" if close else "copy the kind from the end of the error"
+        raise InvalidConfig(f"{kind!r} is no kind of mistake that stops a script; {advice}")
