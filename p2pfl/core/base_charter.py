@@ -155,10 +155,6 @@ class BaseCharter(Settings):
         del before
         return self
 
-    def without_forwarding(self) -> Self:
-        """Return the draft with `forwarding` off."""
-        return self.model_copy(update={"forwarding": None})
-
     @property
     def size(self) -> int:
         """How many members there are, or are to be."""

@@ -9,13 +9,11 @@ import pytest
 from p2pfl.commands.membership.agreeing import join_draft
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.invitation import Invitation, read_invitation, text_of_mail
-from p2pfl.core.terms import Deadlines
 from p2pfl.demo.run import prepare_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, load_charter
-from p2pfl.node.disk.first_release import needs_new_release
 from p2pfl.node.disk.home import create_home, open_home
 from tests.commands.running import addresses, run
 from tests.node.homes import make_folders
@@ -87,7 +85,6 @@ def test_the_data_is_looked_at_although_the_charter_has_no_training(capsys, cont
 
 def test_two_members_without_a_task_are_told_what_the_other_learns(capsys):
     run("invite", "a", "--member", "b", *addresses(), "--wait", "0", code=1)
-    assert "all members need p2pfl 0.2.0 or later\n" in capsys.readouterr().out
     store, other = (
         DraftStore(Path("a/charter-1/charter.toml")),
         create_home(Path("b"), PeerConfig(name="b", announce=addresses()[-1:]))[0],
@@ -108,17 +105,11 @@ def test_two_members_without_a_task_are_told_what_the_other_learns(capsys):
     assert load_any_charter(Path("a/charter-2/charter.toml")).awaited() == ("b", "c")
 
 
-def test_status_says_unmasked_and_invite_what_needs_the_new_release(tmp_path, capsys):
+def test_status_says_unmasked(tmp_path, capsys):
     folders = make_folders(tmp_path / "f", "quadratics")
     run("status", folders.homes["ant"].path)
     assert "NO SECURE AGGREGATION" in capsys.readouterr().out
     run("privacy", folders.homes["ant"].path)
-    charter = folders.charter().without_forwarding()
-    assert needs_new_release(charter) == "it has deadlines.training"
-    charter = charter.model_copy(update={"deadlines": Deadlines()})
-    assert needs_new_release(charter) == ""
-    newer = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"bits": 4})})
-    assert needs_new_release(newer) == "it has averaging.bits"
 
 
 @pytest.mark.parametrize("saved", ["text", "quoted-printable", "base64", "html", "utf-16"])

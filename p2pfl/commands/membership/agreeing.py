@@ -49,29 +49,14 @@ Code = Annotated[
     ),
 ]
 NOT_SIGNED = "not signed: the fingerprint differs, so somebody has another charter or another key; compare the peer ids"
-FORWARDING_LEFT_OUT = (
-    "WARNING: forwarding is left out, because somebody joins with a release before 0.6.0, so members must reach each "
-    "other directly; once all have upgraded, run p2pfl change --set forwarding=true"
-)
 
 
 def say_cautions(draft: "BaseCharter") -> None:
     """Say what everybody must know before joining a draft."""
-    from p2pfl.core.charter import Charter
-    from p2pfl.node.disk.first_release import FORWARDING_RELEASE, oldest_release
     from p2pfl.node.monitoring.status import what_others_see
 
     if line := what_others_see(draft):
         say(line)
-    release, reason = oldest_release(draft.without_forwarding())
-    if draft.forwarding and draft.continues is not None:
-        say(f"forwarding needs p2pfl {FORWARDING_RELEASE}; to admit an older one, invite with --set forwarding=false")
-        if not isinstance(draft, Charter):
-            return
-    if not isinstance(draft, Charter):  # It has no task, which is usual, and would sound like a fault as a reason.
-        say(f"all members need p2pfl {release} or later")
-    elif reason:
-        say(f"all members need p2pfl {release} or later for this charter: {reason}")
 
 
 def join_draft(home: "Home", store: "DraftStore") -> bool:
@@ -120,14 +105,10 @@ def meet(
     def tell(line: str) -> None:
         say(f"{line} (until {until}; you can interrupt this and run it again)")
 
-    had_forwarding = store.read().forwarding
     advise_at = time.monotonic() + min(wait, UNHEARD_SECONDS)
 
     def awaited_if_open(draft: "BaseCharter") -> Sequence[str]:
-        nonlocal had_forwarding, advise_at
-        if had_forwarding and not draft.forwarding:
-            say(FORWARDING_LEFT_OUT)
-        had_forwarding = draft.forwarding
+        nonlocal advise_at
         change = change_at(home, store.path)
         if change is not None and change.state not in ("open", "in force"):
             raise InvalidConfig(f"{change_line(change)}; p2pfl status {quoted(home.path)} lists the open drafts")

@@ -143,12 +143,12 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
     from p2pfl.core.charter import Charter
     from p2pfl.node.charter.draft_exchange import ask_inviter, unwrapped
     from p2pfl.node.charter.draft_store import is_plain_name
-    from p2pfl.node.charter.protocol import NOTHING_SINCE_0_6, NoSuchFile, fetch_draft, fetch_file
+    from p2pfl.node.charter.protocol import NoSuchFile, fetch_draft, fetch_file
     from p2pfl.node.disk.charter_file import files_of, parse_any_charter, save_charter
     from p2pfl.node.network.transport import DuplexStream
 
     async def receive(stream: DuplexStream) -> "BaseCharter":
-        if not (text := await fetch_draft(stream, NOTHING_SINCE_0_6)):
+        if not (text := await fetch_draft(stream)):
             raise InvalidConfig("the change to which you were invited is closed; ask for a new invitation")
         draft = parse_any_charter(text, "the draft")
         for name, sha256 in files_of(draft).items():

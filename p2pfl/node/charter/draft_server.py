@@ -131,8 +131,6 @@ class DraftServer:
             return render_charter(charter)
         self.states[peer] = their_state
         store = self._store_for(peer, their_state)
-        if store is not None and their_state == NOTHING:
-            store.fit_to_older_guest()
         draft = None if store is None else store.read()
         if draft is None or state_of(draft) == their_state:
             return ""

@@ -15,7 +15,6 @@ from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.merging import merge_charters
 from p2pfl.crypto.charter.signing import member_faults
 from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, load_any_charter, save_charter
-from p2pfl.node.disk.first_release import FORWARDING_RELEASE, is_older, oldest_release
 from p2pfl.node.disk.locks import locked
 from p2pfl.node.disk.run_files import LEAVING_FILE
 from p2pfl.node.disk.start_file import metadata_in
@@ -60,7 +59,6 @@ class DraftStore:
         with self.changing():
             stored = self.read()
             ours, theirs = self._without_freed_entries(stored, theirs, sender)
-            ours, theirs = self._with_same_forwarding(ours, theirs, sender)
             merged = merge_charters({str(self.path): ours, f"the copy of {sender}": theirs}, sender).charter
             # Once we have signed a change, its content must stay. Otherwise a member could alter its entry in our copy
             # alone, while all others complete the copy that we signed, and we would be left with another charter.
@@ -69,27 +67,6 @@ class DraftStore:
             if merged != stored:
                 save_charter(self.path, merged)
         return merged
-
-    def fit_to_older_guest(self) -> None:
-        """Leave `forwarding` out of a first draft that awaits members, if an older release can then read it."""
-        with self.changing():
-            draft = self.read()
-            fitted = draft.without_forwarding()
-            if _may_lose_forwarding(draft) and is_older(oldest_release(fitted).release, FORWARDING_RELEASE):
-                save_charter(self.path, fitted)
-
-    def _with_same_forwarding(
-        self, ours: BaseCharter, theirs: BaseCharter, sender: PeerId
-    ) -> tuple[BaseCharter, BaseCharter]:
-        """Return both copies without `forwarding` if the inviter has left it out since one of them was fetched."""
-        invitation = self.invitation
-        if invitation is None or ours.forwarding == theirs.forwarding:
-            return ours, theirs
-        if _may_lose_forwarding(theirs):
-            return ours, theirs.without_forwarding()
-        if _may_lose_forwarding(ours) and sender == invitation.peer:
-            return ours.without_forwarding(), theirs
-        return ours, theirs
 
     def _without_freed_entries(
         self, ours: BaseCharter, theirs: BaseCharter, sender: PeerId
@@ -198,11 +175,6 @@ class DraftStore:
     def keep(self, invitation: Invitation) -> None:
         """Write the invitation into the draft's folder, readable only for its owner."""
         write_atomic(self.path.parent / INVITATION_FILE, f"{invitation}\n".encode(), KEY_MODE)
-
-
-def _may_lose_forwarding(draft: BaseCharter) -> bool:
-    # Once all have joined, people compare the fingerprint. And the members of a charter in force may need forwarding.
-    return bool(draft.forwarding and draft.continues is None and draft.awaited() and not draft.signatures)
 
 
 def _without(draft: BaseCharter, peers: set[str]) -> BaseCharter:

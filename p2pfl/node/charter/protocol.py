@@ -46,10 +46,8 @@ from p2pfl.node.network.requests import M, Message, decode, encode, read_answer,
 from p2pfl.node.network.transport import DuplexStream
 
 PROTOCOL = "/p2pfl/draft/1.0.0"
-NOTHING = bytes(STATE_BYTES)
-"""The state of a member that has no draft yet."""
-NOTHING_SINCE_0_6 = b"p2pfl/guest/0.6".ljust(STATE_BYTES, b"\0")
-"""The same, of a guest that can read `forwarding`. To an older inviter, it is just another state than its own."""
+NOTHING = b"p2pfl/guest/0.6".ljust(STATE_BYTES, b"\0")
+"""The state of a member that has no draft yet. For zeros, an inviter on 0.10.0 would drop `forwarding`."""
 QUESTION_SECONDS = 30.0
 """Longest time for an answer without a file. A guess."""
 

@@ -1,4 +1,4 @@
-"""Forwarding is a default of new charters, is left out for older members, and changes only by agreement."""
+"""Forwarding is a default of new charters, is kept for every guest, and changes only by agreement."""
 
 from types import SimpleNamespace
 
@@ -15,7 +15,7 @@ from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
-from p2pfl.node.charter.protocol import NOTHING, NOTHING_SINCE_0_6
+from p2pfl.node.charter.protocol import NOTHING
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.disk.charter_file import render_charter, save_charter
 from p2pfl.node.disk.config_text import render_config
@@ -51,24 +51,18 @@ def founding(tmp_path):
     return SimpleNamespace(draft=draft, ant=ant, bee=bee, keys=draft.roster())
 
 
-def test_an_older_guest_gets_a_draft_without_it_and_earlier_guests_follow(founding):
-    server = DraftServer(founding.ant)
-    assert "forwarding" in server._text_for("guest", NOTHING_SINCE_0_6)
-    assert "forwarding" not in server._text_for("guest", NOTHING)
-    of_inviter = founding.ant.take(founding.bee.read(), founding.keys[1])
-    assert founding.bee.take(of_inviter, founding.keys[0]) == of_inviter == founding.draft.without_forwarding()
+@pytest.mark.parametrize("state", [NOTHING, bytes(32)], ids=["today", "before 0.6.0"])
+def test_no_guest_takes_it_from_the_draft(founding, state):
+    assert "forwarding = true" in DraftServer(founding.ant)._text_for("guest", state)
+    assert founding.ant.read() == founding.draft
 
 
-@pytest.mark.parametrize("state", [{"invited": ("ant", "bee")}, {"continues": "0" * 64}, {"signatures": {"ant": "x"}}])
-def test_no_guest_changes_a_complete_a_later_or_a_signed_draft(founding, state):
-    save_charter(founding.ant.path, founding.draft.model_copy(update=state))
-    founding.ant.fit_to_older_guest()
-    assert founding.ant.read().forwarding
-
-
-def test_a_stale_copy_does_not_undo_the_inviters_choice(founding):
-    with pytest.raises(InvalidConfig, match="different settings: forwarding"):
-        founding.ant.take(founding.draft.without_forwarding(), founding.keys[1])
+def test_a_copy_without_it_is_refused_also_from_the_inviter(founding):
+    without = founding.draft.model_copy(update={"forwarding": None})
+    for store, sender in ((founding.ant, founding.keys[1]), (founding.bee, founding.keys[0])):
+        with pytest.raises(InvalidConfig, match="different settings: forwarding"):
+            store.take(without, sender)
+        assert store.read() == founding.draft
 
 
 def test_a_change_turns_it_on_once_all_have_upgraded(tmp_path):

@@ -108,17 +108,6 @@ def test_a_job_that_moves_to_a_fixed_graph_keeps_the_term(banks, script):
     assert "training.window" not in told
 
 
-@pytest.mark.parametrize("key", ["window", "patience"])
-def test_only_scripts_lose_window_and_patience_for_an_old_member(banks, script, tmp_path, key):
-    old = {"bank-c": "0.3.0"}
-    _, charter, told = propose(banks, old, training={key: 5}, **script)
-    assert not getattr(charter.training, key)
-    assert f"WARNING: training.{key} is left out" in told
-    assert oldest_release(with_settings(charter, {}, [f"training.{key}=5"])) == ("0.4.0", f"it has training.{key}")
-    of_task = draft_charter(tmp_path, "x", "quadratics", {"training": {key: 5}, "deadlines": {"training": 0}})
-    assert is_older(oldest_release(of_task.without_forwarding()).release, "0.4.0")
-
-
 @pytest.mark.parametrize(("masks", "own"), [("on", "colluders can subtract"), ("off", "your own validation loss")])
 def test_approval_says_what_the_losses_of_scripts_show(banks, script, masks, own):
     job, charter, _ = propose(banks, training={"patience": 5}, averaging={"masks": masks}, **script)

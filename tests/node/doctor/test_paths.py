@@ -58,7 +58,7 @@ def test_a_version_without_forwarding_clears_the_paths(folder):
     assert last_paths(folder) == Paths(
         me=A, through={C: (B,)}, broken={D: (B, C)}, splits={B: (C,)}, links=frozenset({(A, B), (B, C)})
     )
-    trio.run(keep_paths, folder, CHARTER.without_forwarding(), None)
+    trio.run(keep_paths, folder, CHARTER.model_copy(update={"forwarding": None}), None)
     assert last_paths(folder) == Paths()
 
 

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from p2pfl.commands.text.charter import describe_charter
-from p2pfl.core.terms import Deadlines
 from p2pfl.core.trace import Bounded, Bounding
 from p2pfl.crypto.masking.scales import EXPONENT_DIVISOR
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
@@ -22,7 +21,6 @@ from p2pfl.learning.tensors.tensor_names import running_statistics, running_vari
 from p2pfl.learning.vector import assign
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
-from p2pfl.node.disk.first_release import oldest_release
 from p2pfl.node.jobs.training.job import dropped_bound_warnings
 from p2pfl.node.jobs.training.setup import Peer
 from tests.node.jobs.peers import Peers, found
@@ -171,8 +169,6 @@ def test_members_are_told_what_has_no_bound(tmp_path, p2pfl, clip_norm, said):
     charter = Peer.prepare(home).federation.charter
     assert p2pfl("charter", "check", home.charter_path).out.count(said) == 1
     assert sum(said in line for line in describe_charter(charter)) == 1
-    without_waits = charter.without_forwarding().model_copy(update={"deadlines": Deadlines()})
-    assert oldest_release(without_waits) == ("0.4.0", "it has averaging.bounds")
 
 
 @pytest.mark.parametrize(
