@@ -33,8 +33,7 @@ class Traits:
         corrects_drift: whether it adds a correction to each update, which it learns from the vector as sent.
         in_own_loop: whether it leaves single steps alone, and so works in a script or a `LoopTask`.
         loop_advice: what such a loop can do instead.
-        first_release: the first release whose peers run it.
-        private_since: the first release that runs it with both kinds of differential privacy; empty for none.
+        allows_member_dp: whether it works with member-level DP, and so with both kinds.
         not_for_peers: why only the simulator has it; empty if peers have it, too.
         is_asynchronous: whether it has no rounds.
         for_directed_links: whether it sends weights that make up for links in one direction.
@@ -58,8 +57,7 @@ class Traits:
     corrects_drift: bool = False
     in_own_loop: bool = False
     loop_advice: str = ""
-    first_release: str = "0.1.0"
-    private_since: str = ""
+    allows_member_dp: bool = False
     not_for_peers: str = ""
     is_asynchronous: bool = False
     for_directed_links: bool = False
@@ -78,14 +76,14 @@ class Traits:
         """Like `against_privacy`. What leaves single steps alone reads only private output, which costs no privacy."""
         if self.extrapolates:
             return "which would lengthen the noise in an update"
-        if self.private_since or (self.in_own_loop and not self.is_own):
+        if self.allows_member_dp or (self.in_own_loop and not self.is_own):
             return ""
         return "whose inner algorithm changes single steps" if self.shares_a_part else self.against_privacy
 
     @property
     def against_privacy(self) -> str:
         """Why it does not work with member-level DP, to follow its name and a comma; empty if it does."""
-        if self.private_since:
+        if self.allows_member_dp:
             return ""
         if self.is_own:
             return "whose code sees a member's model without noise"
@@ -130,12 +128,11 @@ _FEDADAM = Traits(
     momentum_option="beta1",
     steps_when_late=True,
     in_own_loop=True,
-    first_release="0.5.0",
 )
 _ROWS = (
-    Traits("d-psgd", is_fedavg=True, in_own_loop=True, private_since="0.1.0"),
+    Traits("d-psgd", is_fedavg=True, in_own_loop=True, allows_member_dp=True),
     Traits("local-sgd", extends_fedavg=True, in_own_loop=True),
-    Traits("fedprox", private_since="0.5.0", loop_advice="keep fedavg and add the proximal term to your loss"),
+    Traits("fedprox", allows_member_dp=True, loop_advice="keep fedavg and add the proximal term to your loss"),
     Traits("qg-dsgdm", has_global_momentum=True),
     Traits("diloco", outer_step=_nesterov_bound, momentum_option="beta", has_global_momentum=True, in_own_loop=True),
     _FEDADAM,
@@ -146,9 +143,8 @@ _ROWS = (
         outer_step=_fedavgm_bound,
         momentum_option="beta",
         has_short_memory=True,
-        first_release="0.8.0",
     ),
-    Traits("exact-diffusion", corrects_drift=True, in_own_loop=True, first_release="0.7.0"),
+    Traits("exact-diffusion", corrects_drift=True, in_own_loop=True),
     Traits(
         "spectral",
         outer_step=spectral_bound,
@@ -156,9 +152,8 @@ _ROWS = (
         starts_ahead=True,
         extrapolates=True,
         in_own_loop=True,
-        first_release="0.9.0",
     ),
-    Traits("spectral-diffusion", extrapolates=True, corrects_drift=True, in_own_loop=True, first_release="0.9.0"),
+    Traits("spectral-diffusion", extrapolates=True, corrects_drift=True, in_own_loop=True),
     Traits("gradient-tracking", vectors=2),
     Traits("k-gt", vectors=2),
     Traits("partial-sharing", shares_a_part=True, in_own_loop=True),
@@ -195,7 +190,7 @@ def is_own(name: str) -> bool:
 def own_traits(name: str, vectors: int = 1, *, outer: bool = True, in_own_loop: bool = False) -> Traits:
     """Return the traits of a user's class. The defaults hold until its file has been run; see `AlgorithmFile`."""
     bound = _unknown_bound if outer else None
-    return Traits(name, vectors=vectors, outer_step=bound, in_own_loop=in_own_loop, first_release="0.6.0", is_own=True)
+    return Traits(name, vectors=vectors, outer_step=bound, in_own_loop=in_own_loop, is_own=True)
 
 
 def stored_algorithm(name: object) -> object:
@@ -218,7 +213,7 @@ def traits_of(name: object, options: Mapping[str, Any] | None = None) -> Traits:
         name=f"{traits.name} of {inner.name}",
         is_fedavg=False,
         extends_fedavg=False,
-        private_since="",
+        allows_member_dp=False,
         shares_a_part=True,
         personal=tuple(personal) if isinstance(personal, list | tuple) else (),
     )

@@ -15,8 +15,6 @@ from p2pfl.core.text import printable, size_text
 
 INPUTS_FILE = "inputs.json"
 """Beside a charter that has `model.inputs`."""
-INPUTS_RELEASE = "0.10.0"
-"""The first release that knows the list, which is never left out of a job."""
 MAX_BYTES = 4_000_000
 MAX_TRANSFORMERS = 1_000
 MAX_COLUMNS = 10_000

@@ -9,7 +9,6 @@ from p2pfl.core.conflicts import CONFLICTS, Refused
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.sketch import can_stop
-from p2pfl.node.disk.first_release import oldest_release
 
 SCRIPT = {
     "name": "job",
@@ -57,8 +56,3 @@ def test_a_default_patience_gives_way_exactly_where_it_would_be_refused():
     assert not can_stop({"training": {"algorithm": "fedavgm"}})
     assert not can_stop({"training": {"rounds": 20_000, "patience": 3}})
     assert can_stop({"training": {"algorithm": "fedavgm", "monitor": "loss"}})
-
-
-def test_a_charter_needs_the_newest_release_of_all_its_terms():
-    assert oldest_release(charter_with(f"model.base={'a' * 64}", "training.algorithm=fedavgm")).release == "0.8.0"
-    assert oldest_release(charter_with("training.share_moments=true", "training.algorithm=spectral")).release == "0.9.0"

@@ -6,7 +6,6 @@ import pytest
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.node.disk.first_release import oldest_release
 from tests.learning.corrected_trainer import DIFFUSION, corrected
 from tests.learning.pinned import around
 from tests.pump import charter_for
@@ -62,7 +61,3 @@ def charter_with(**sections):
 def test_member_level_dp_and_defenses_refuse_it(sections):
     with pytest.raises(InvalidConfig, match="exact-diffusion, whose corrections"):
         charter_with(**sections)
-
-
-def test_older_members_cannot_run_it():
-    assert oldest_release(charter_with()).release == "0.7.0"

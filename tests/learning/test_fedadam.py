@@ -1,19 +1,14 @@
 """Members that each run FedAdam or FedYogi have the model of the paper's server."""
 
-from unittest.mock import Mock
-
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.loading.task_loader import read_data
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
-from tests.pump import charter_for
 
 OPTIMA = np.float32([[1.0, -0.2, 0.03], [0.5, 0.4, 0.0], [0.1, -0.9, 0.01]])
 ROUNDS = 12
@@ -80,15 +75,3 @@ def test_all_members_have_the_servers_model(name, late, is_inner):
 def test_members_agree_again_after_a_round_without_an_average():
     first, *others = members(TrainingTerms(algorithm="fedadam", options=OPTIONS), failed=[4])
     np.testing.assert_array_equal(others, [first, first])
-
-
-@pytest.mark.parametrize(
-    "training", [{"algorithm": "fedadam"}, {"algorithm": "partial-sharing", "options": {"inner": "fedyogi"}}]
-)
-def test_a_job_with_an_older_member_is_refused(training):
-    draft = charter_for(3, 4).model_copy(update={"training": TrainingTerms(**training)})
-    request = Mock(invited=["m1", "m2"], releases={"m1": "0.5.0", "m2": "0.4.0"})
-    with pytest.raises(InvalidConfig, match=r"needs p2pfl 0\.5\.0 at m2, because it has training\.algorithm = .*fed"):
-        fitted_to_releases(draft, request)
-    request.releases["m2"] = "0.5.0"
-    assert fitted_to_releases(draft, request) == draft

@@ -5,7 +5,6 @@ import pytest
 
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.gossip.halving import obstacle_to_halving
-from p2pfl.node.disk.first_release import oldest_release
 from tests.learning.corrected_trainer import corrected
 from tests.learning.pinned import around
 from tests.pump import charter_for
@@ -56,7 +55,6 @@ def test_a_round_without_an_average_is_forgotten_after_two_averages(member):
 
 
 @pytest.mark.parametrize(("options", "is_too_long"), [(None, False), ({"beta": 0.99}, True)])
-def test_it_needs_a_new_release_and_allows_16_bits(options, is_too_long):
+def test_it_allows_16_bits(options, is_too_long):
     charter = charter_for(3, 4).model_copy(update={"training": TrainingTerms(**FEDAVGM, options=options)})
-    assert oldest_release(charter).release == "0.8.0"
     assert ("outer steps" in obstacle_to_halving(charter)) == is_too_long

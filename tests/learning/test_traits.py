@@ -16,7 +16,6 @@ from p2pfl.learning.dp_sgd import steps as private_steps
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.node.disk.charter_check import terms_faults
-from p2pfl.node.disk.first_release import oldest_release
 from tests.learning.pinned import Member, Small, around
 from tests.pump import charter_for
 
@@ -103,7 +102,6 @@ def test_what_reads_only_private_output_is_allowed_under_record_level_dp_alone(t
     with pytest.raises(InvalidConfig, match=r"member-level DP does not work with training\.algorithm"):
         charter_with(training | {"clip_norm": 1.0}, privacy=DP_SGD | {"noise": 9.0, "epsilon": 9.0})
     charter = charter_with(training | {"batch_size": 4}, privacy=DP_SGD)
-    assert oldest_release(charter).release == "0.9.0"
     monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: np.zeros(len(total)))
     task, noise = Small(has_buffers=False), ExampleNoise.of(charter, os.urandom)
     trainer = make_trainer(task, task.data({}), charter.training, charter.averaging, 0, noise)
@@ -116,7 +114,6 @@ def test_what_reads_only_private_output_is_allowed_under_record_level_dp_alone(t
 
 def test_fedprox_with_dp_sgd_sees_only_the_noisy_gradients(monkeypatch):
     charter = charter_with({"algorithm": "fedprox", "options": {"mu": 2.0}, "batch_size": 4}, privacy=DP_SGD)
-    assert oldest_release(charter).release == "0.5.0"
     monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: np.full(len(total), 4.0))
     task, noise = Small(has_buffers=False), ExampleNoise.of(charter, os.urandom)
     trainer = make_trainer(task, task.data({}), charter.training, charter.averaging, 0, noise)

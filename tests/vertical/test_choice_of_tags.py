@@ -4,7 +4,6 @@ import pytest
 
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.consortium.peer_state import PeerState, read_peer_state, write_peer_state
 from p2pfl.vertical import terms
 from tests.living import Living, make_consortium
 from tests.vertical.members import write_csv
@@ -28,18 +27,7 @@ def tags_of(job):
     return job.terms().charter.terms()["vertical"].get("tags", "left out")
 
 
-def test_a_member_that_may_run_0_2_keeps_the_curve_and_the_proposer_is_told(bank):
-    told = []
-    assert tags_of(proposed(bank, tell=told.append)) == "left out"
-    assert any(line.startswith("shop may run p2pfl 0.2") for line in told)
-    assert not any("must upgrade" in line for line in told)
-    assert tags_of(proposed(bank, tags="transfers", tell=told.append)) == "transfers"
-    assert any("must upgrade" in line for line in told)
-
-
-def test_among_later_peers_many_ids_take_transfers_unless_the_proposer_wants_the_curve(bank):
-    bank.file.folder.mkdir(parents=True, exist_ok=True)
-    write_peer_state(bank.file, PeerState(contacts={"shop": ""}))
+def test_many_ids_take_transfers_unless_the_proposer_wants_the_curve(bank):
     assert tags_of(proposed(bank)) == "transfers"
     on_curve = proposed(bank, tags="curve")
     assert tags_of(on_curve) == "left out"
@@ -59,7 +47,6 @@ def test_three_peers_match_untidy_ids_of_unequal_tables_although_one_is_killed(t
         for name, column in cells.items():
             living.add_dataset(name, "people", write_csv(tmp_path / f"{name}.csv", {"id": column}))
         living.start()
-        living.until(lambda: len(read_peer_state(living["bank"].file).contacts) == 2, "the bank knows all releases")
         job = proposed(living["bank"])
         assert tags_of(job) == "transfers"
         for partner in ("shop", "telco"):

@@ -7,7 +7,7 @@ from p2pfl.gossip.group.feasibility import last_sum_faults
 def with_filled_stars(draft: Charter) -> Charter:
     """Return a draft that fills the gaps between its stars, unless it has chosen a draw.
 
-    Where the key can change no draw, it is removed, because older releases would refuse it for nothing.
+    Where the key can change no draw, it is removed.
     """
     averaging = draft.averaging
     stars = (averaging.stars or "filled") if averaging.can_fill_stars else None
@@ -32,7 +32,7 @@ def with_join(draft: Charter) -> Charter:
 def without_fallback(draft: Charter) -> Charter:
     """Return a draft whose members do not settle after a failed last sum, also if it has no join.
 
-    Otherwise a member could claim an older release, make the sum fail, and read the others' unmasked averages.
+    Otherwise a member could make the sum fail, and read the others' unmasked averages.
     """
     if not draft.has_last_sum or draft.averaging.join:
         return draft

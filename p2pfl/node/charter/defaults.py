@@ -77,7 +77,7 @@ def with_defaults(
 
 
 def _with_trained_only(draft: Charter) -> Charter:
-    """Return a draft whose sums do not count idle members. Where that has no effect, older members need no upgrade."""
+    """Return a draft whose sums do not count idle members. Where that has no effect, the key is removed."""
     has_effect = draft.has_secret_updates and not without_effect(TRAINED_ONLY, draft)
     averaging = draft.averaging.model_copy(update={"trained_only": has_effect or None})
     return draft.model_copy(update={"averaging": averaging})

@@ -52,7 +52,6 @@ from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilon
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE, INITIAL_FILE
-from p2pfl.node.disk.first_release import NEW_TERMS
 from p2pfl.node.disk.frozen_base import base_in, term_of
 from p2pfl.node.disk.own_statistics import warning_about_start
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
@@ -90,8 +89,7 @@ def draft_charter(
         start: a checkpoint to start from, in place of the task's `starts_from`.
         tell: is called with lines on how far a checkpoint fits the model.
         names_seed: whether the charter records the seed of a built-in task's model, so that members can compute the
-            model themselves. Releases before 0.3.0 refuse that key. So by default it is recorded only for tasks that
-            those releases do not have.
+            model themselves. With version 3 of `tabular`, it always does.
         constant: for a script, the buffers that training leaves unchanged; None if no trial has shown them.
 
     Raises:
@@ -110,7 +108,6 @@ def draft_charter(
         "task": TaskTerms(source=task_source, sha256=loaded.sha256, table=table).model_dump(),
         # A placeholder, until the model is written.
         "model": ModelTerms(file=INITIAL_FILE, sha256="0" * 64, parameters=1).model_dump(),
-        "forwarding": version is None,  # as for `NEW_TERMS` below
         **terms,
         "training": training,
     }
@@ -121,10 +118,8 @@ def draft_charter(
     draft = _with_initial_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed, constant=constant)
     if algorithm is not None and not copy.exists():
         write_atomic(copy, algorithm.code)
-    without = {"training.steps_max"}  # Only jobs fit their steps to a member's rows.
-    if version is not None:  # A task's version is named for members with an older release.
-        without |= {term.key for term in NEW_TERMS}
-    return with_defaults(draft, terms, task=loaded.task, without=without)
+    # Only jobs fit their steps to a member's rows.
+    return with_defaults(draft, terms, task=loaded.task, without={"training.steps_max"})
 
 
 def source_and_version(task: str) -> tuple[str, str | None]:
@@ -308,7 +303,7 @@ def _with_initial_model(
         seed: for the model's random weights.
         data: a member's `[data]` settings, for a trial that shows which buffers training changes; None for no trial.
         tell: is called with lines on how far a checkpoint, if the task starts from one, fits the model.
-        names_seed: whether the terms should name the seed. Releases before 0.3.0 refuse such terms.
+        names_seed: whether the terms should name the seed.
         constant: see `draft_charter`.
     """
     is_script = isinstance(loaded.task, Script)
@@ -322,7 +317,6 @@ def _with_initial_model(
     if start is not None and (warning := warning_about_start(start)):
         tell(warning)
     named_seed = None
-    # Releases before 0.3.0 do not have version 3 of `tabular` anyway, so its charters always name the seed.
     if _can_follow_from_seed(draft, loaded.task) and (names_seed or draft.task.is_tabular_3):
         named_seed = seed % SEEDS  # Terms hold only seeds below SEEDS.
         _draw_weights(model, draft.task.source, named_seed)
@@ -369,9 +363,9 @@ def _has_built_in_model(draft: Charter, task: Task) -> bool:
 def _averaged_terms(draft: Charter, task: Task, model: nn.Module, data: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the terms that say which values of a model are averaged.
 
-    If both are None, every floating point tensor is averaged, and older releases can read the charter. That suits
-    built-in models, and small ones without buffers or frozen parameters. For other models, `averaged = "trained"` says
-    that only what training changes is averaged, and `constant` names the buffers that are left out.
+    If both are None, every floating point tensor is averaged. That suits built-in models, and small ones without
+    buffers or frozen parameters. For other models, `averaged = "trained"` says that only what training changes is
+    averaged, and `constant` names the buffers that are left out.
     """
     buffers = float_buffers(model)
     is_plain = not (buffers or frozen_parameters(model) or is_large(flatten(model), draft.averaging))

@@ -8,11 +8,7 @@ from p2pfl.node.charter.change import begin_change, draft_change
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.drafts import SHORT_ID, Drafts
-from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.peer_state import read_peer_state
-from p2pfl.node.disk.first_release import FORWARDING_RELEASE, is_older
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.port_lock import has_served
 from p2pfl.node.monitoring.status import rounds_left
 
 
@@ -44,8 +40,6 @@ def propose_change(
     _verify_settable(changes)
     draft = with_settings(draft, {}, changes)
     drafts = Drafts(home)
-    if draft.forwarding and not drafts.present.forwarding:
-        _verify_all_can_forward(home, draft.names())
     # By default the draft has the rounds that are left, and that number falls while the peer trains. Running the same
     # command again must not make a new draft for that. So `any_rounds` lets the rounds of equal drafts differ.
     asks_for_rounds = rounds is not None or any(setting.startswith("training.rounds=") for setting in changes)
@@ -66,13 +60,3 @@ def _verify_settable(changes: Sequence[str]) -> None:
         section, _, _ = key.partition(".")
         if section in ("version", "continues", "invited", "members"):
             raise InvalidConfig(f"--set {setting}: a change sets that itself; use --remove, or p2pfl invite")
-
-
-def _verify_all_can_forward(home: Home, members: Collection[str]) -> None:
-    """Refuse a draft that would wait for ever, because a member's release cannot read it."""
-    releases = read_peer_state(LedgerFile(home)).releases if has_served(home) else {}
-    if old := [name for name in members if is_older(releases.get(name, FORWARDING_RELEASE), FORWARDING_RELEASE)]:
-        raise InvalidConfig(
-            f"forwarding needs p2pfl {FORWARDING_RELEASE} at {', '.join(old)}; ask for an upgrade, and try again once "
-            "p2pfl serve has connected to the upgraded peer"
-        )

@@ -219,7 +219,7 @@ class Consortium:
         It replaces this member's open draft. All members, this one too, then sign it with `p2pfl sign`.
 
         Raises:
-            InvalidConfig: a setting is wrong, or a member's release is too old for it.
+            InvalidConfig: a setting is wrong.
         """
         from p2pfl.node.consortium.change_proposal import propose_change  # noqa: PLC0415 - most callers draft no charter
 

@@ -16,14 +16,10 @@ from p2pfl.node.consortium.dataset_choice import last_approval, lineage, propose
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.peer_state import read_peer_state
-from p2pfl.node.disk.first_release import is_older
 from p2pfl.node.disk.mistakes_file import OUTPUTS_UNCLEAR, read_mistakes
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.jobs.kind import Fact, Job, OwnJob
 
-KEEPING_RELEASE = "0.8.0"
-"""The first release whose members keep their datasets and personal layers in a continuation."""
 MAX_CHANGES = 40
 NAMED_JOBS = 5
 _OF_EACH_JOB = {*BaseCharter.model_fields, "series", "model.sha256", "model.seed", "shared.totals"}
@@ -135,7 +131,6 @@ def continuation_warnings(file: LedgerFile, job: OwnJob[Any]) -> Iterator[str]:
             "lacks; to keep it, wait for its end and continue that job"
         )
     if job.member == job.proposer:
-        yield from _older_member_warnings(file, job)
         return
     own, proposers = (last_approval(file, job.continues, name) for name in (job.member, job.proposer))
     proposed = proposed_dataset(file.find(job.id))
@@ -159,17 +154,3 @@ def unclear_outputs_notes(file: LedgerFile, job: OwnJob[Any]) -> list[str]:
             unclear = [mistake for mistake in read_mistakes(run) if mistake.kind == OUTPUTS_UNCLEAR]
             return [f"your script was warned in job {earlier.id[:8]}: {mistake.text}" for mistake in unclear]
     return []
-
-
-def _older_member_warnings(file: LedgerFile, job: OwnJob[Any]) -> Iterator[str]:
-    for name, release in sorted(read_peer_state(file).releases.items()):
-        before = last_approval(file, job.continues, name)
-        if before is None or name not in job.charter.names() or not is_older(release, KEEPING_RELEASE):
-            continue
-        if before.dataset != job.dataset.name:
-            yield (
-                f"{name} runs a release that does not keep the earlier job's dataset; "
-                f"to keep it, that member approves with --dataset {before.dataset}"
-            )
-        if job.charter.training.traits.shares_a_part and job.charter.privacy is None:
-            yield f"the personal layers of {name} begin untrained, unless it upgrades to p2pfl {KEEPING_RELEASE}"

@@ -34,7 +34,6 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.consortium.script_length import earlier_length
 from p2pfl.node.consortium.script_runs import blocking_jobs
-from p2pfl.node.disk.first_release import PARAMETERS_RELEASE, is_older
 from p2pfl.node.disk.run_files import JOBS_FOLDER
 from p2pfl.node.disk.script_notes import Length, write_note
 from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
@@ -122,8 +121,6 @@ def propose(
             continues=continued_job,
             tell=tell,
             min_members=min_members,
-            maybe_0_2=_maybe_on_release_0_2(file, invited),
-            releases=read_peer_state(file).releases,
         )
         drafts = _drafts(file, request, kind_request, variants)
         proposal = drafts[folder.path]
@@ -181,12 +178,6 @@ def _temporary_job_folder(jobs: Path) -> Iterator[JobFolder]:
         yield folder
 
 
-def _maybe_on_release_0_2(file: LedgerFile, invited: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the invited members that may still run p2pfl 0.2. Later releases always send their contact details."""
-    with_contacts = read_peer_state(file).contacts
-    return tuple(sorted({*invited} - {file.me, *with_contacts}))
-
-
 def _verify_proposal_limits(file: LedgerFile, proposal: Propose, *further: Propose) -> None:
     """Check that this member's open proposals, with these, are neither too many nor too large."""
     drafted = [JobEntries(_NO_ID_YET, file.ledger.present, proposal=each) for each in further]
@@ -199,8 +190,6 @@ def _drafts(
     """Draft the terms once, and return a proposal for each variant of the parameters, by its temporary folder."""
     title, terms = _title_and_terms(file, request, kind_request)
     inherited = terms.get("parameters", {})  # from `--like` or `--continue`
-    if inherited or any(variants):
-        _verify_releases(kind_request)
     if inherited and request.values.get("parameters") and terms["training"].get("clip_norm"):
         kind_request.tell("WARNING: training.clip_norm may not suit other parameters; choose it anew with --set")
     first = kind_request.files
@@ -226,16 +215,6 @@ def _drafts(
         own_title = f"{title} ({number} of {len(variants)})" if len(variants) > 1 else title
         drafts[folder.path] = _proposal(request, kind_request, own_title, own_files)
     return drafts
-
-
-def _verify_releases(request: Request) -> None:
-    """Refuse parameters for older members. One whose release is unknown would refuse the terms itself."""
-    old = [name for name, release in request.releases.items() if is_older(release, PARAMETERS_RELEASE)]
-    if names := ", ".join(name for name in request.invited if name in old):
-        raise InvalidConfig(
-            f"parameters need p2pfl {PARAMETERS_RELEASE} at {names}; ask for an upgrade, or invite only the others "
-            "with --member"
-        )
 
 
 def _title_and_terms(file: LedgerFile, request: JobRequest, kind_request: Request) -> tuple[str, Mapping[str, Any]]:

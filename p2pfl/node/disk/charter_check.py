@@ -6,7 +6,9 @@ file records the same task, table and number of parameters as the charter.
 
 import hashlib
 import json
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
@@ -16,17 +18,34 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ModelTerms, TaskTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import files_of
-from p2pfl.node.disk.first_release import without_unused_keys
 from p2pfl.node.disk.store import sha256_of
 
 CREATED_FOR = "created_for"
 """The key under which the metadata of the initial model's file hold the result of `purpose_of`."""
+_ALWAYS_HASHED = {
+    "task": {"source", "sha256", "table"},
+    "table": {"target", "columns", "scaling", "hidden"},
+    "target": {"column", "classes", "low", "high", "outside"},
+    "column": {"kind", "low", "high", "outside", "mean", "deviation", "values", "other", "missing"},
+}
+"""By section, the keys that `purpose_of` hashes even if they are None. Stored models have that digest, so add none."""
 
 
 def purpose_of(task: TaskTerms, parameters: int) -> str:
     """Return a digest of a task, its table and the size of its model, in hexadecimal."""
-    values = [without_unused_keys("task", task.model_dump(mode="json")), parameters]
+    values = [_without_unused_keys("task", task.model_dump(mode="json")), parameters]
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
+
+
+def _without_unused_keys(section: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a section's values without the optional keys that are None, in nested sections too."""
+    kept = {key: value for key, value in values.items() if value is not None or key in _ALWAYS_HASHED[section]}
+    for key, value in kept.items():
+        if key == "columns":
+            kept[key] = {name: _without_unused_keys("column", column) for name, column in value.items()}
+        elif key in _ALWAYS_HASHED and isinstance(value, dict):
+            kept[key] = _without_unused_keys(key, value)
+    return kept
 
 
 def terms_faults(path: Path, charter: BaseCharter, *, may_run_code: bool) -> list[str]:

@@ -7,10 +7,9 @@ from contextlib import suppress
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, RemoteError, WrongCharter, WrongVersion
 from p2pfl.core.text import printable, size_text
-from p2pfl.node.disk.first_release import is_older
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.probes import Visit
-from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
+from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo, is_older
 from p2pfl.node.monitoring.doctor_protocol import Answers
 from p2pfl.node.monitoring.paths import ADD_A_LINK, Paths, advice_to_connect
 from p2pfl.node.network.addresses import parse

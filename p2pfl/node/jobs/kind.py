@@ -87,9 +87,6 @@ class Request:
         continues: the job with whose model this one begins; None for none.
         tell: prints a line for the proposer.
         min_members: the fewest members with which the job may start.
-        maybe_0_2: the invited members that may still run release 0.2 of p2pfl, and so lack newer features. A member
-            counts as such until its peer has contacted this one with a later release.
-        releases: the release of p2pfl that each member has last named; members that were never reached are missing.
     """
 
     kind: str
@@ -103,8 +100,6 @@ class Request:
     continues: "Job[Any] | None"
     tell: Callable[[str], None]
     min_members: int
-    maybe_0_2: tuple[str, ...] = ()
-    releases: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

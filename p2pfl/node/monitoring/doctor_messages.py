@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from importlib import metadata
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
+from packaging.version import InvalidVersion, Version
 from pydantic import Field
 
 from p2pfl.core.wire import MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_VERSION, Versions
@@ -21,6 +22,14 @@ MAX_ANSWER = 8192
 MAX_TRANSFER = 4 << 20
 """Largest transfer, in bytes: a third of a second at 100 Mbit/s, after which TCP has reached its speed. A guess."""
 LONGEST_TEXT = 200
+
+
+def is_older(release: str, other: str) -> bool:
+    """Return whether a release comes before another. A member may claim any text; what is no version is not older."""
+    try:
+        return Version(release) < Version(other)
+    except InvalidVersion:
+        return False
 
 
 @dataclass(frozen=True)

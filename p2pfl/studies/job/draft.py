@@ -95,8 +95,6 @@ def _terms(request: Request, study: Study, columns: Mapping[str, ColumnTerms], p
         terms["engine"] = ENGINE
     if study.epsilon is not None:
         terms["rho"] = rho_for(study.epsilon)
-        for member in request.maybe_0_2:
-            request.tell(f"{member} may run p2pfl 0.2, and must upgrade before it can approve a study with noise")
     if derived or study.on_shares or not fits_release_0_2(study, columns):
         terms["needs_p2pfl_0_3"] = True
     return terms

@@ -3,8 +3,6 @@
 In a vertical job, members have different columns about the same people. The proposer is the *label holder*, which has
 the column to predict. Members find their common people by *tags*, which hide the ids. Tags are computed either on an
 elliptic `curve`, or by oblivious `transfers`, which is faster for large tables.
-
-Release 0.2 of p2pfl lacks some features. `request.maybe_0_2` names the invited members that may still run it.
 """
 
 # ruff: noqa: PLC0415
@@ -32,22 +30,14 @@ def draft_vertical(request: Request) -> tuple[str, Values]:
     own_people = cache(partial(people_in, request.dataset, terms, request.options, is_holder=True))
     if "most_ids" not in request.values:
         terms = terms.model_copy(update={"most_ids": _most_ids_for(len(own_people().ids))})
-    tags = terms.tags or _usual_tags(request, terms, len(own_people().ids))
-    # The curve is left unsaid, so that release 0.2 can read the terms.
+    tags = terms.tags or usual_tags(terms, len(own_people().ids))
+    # Terms without `tags` mean the curve.
     terms = terms.model_copy(update={"tags": None if tags == "curve" else tags})
-    if terms.has_transfer_tags:
-        _warn_of_old_releases(request, "--tags transfers")
     if terms.has_trees:
         terms = terms.model_copy(update={"needs_p2pfl_0_3": True})
-        _warn_of_old_releases(request, "trees")
     if terms.id_parts > 1 or request.options.person:  # Settle which columns of the id name a person.
         terms = with_person(terms, own_people(), request.options.person)
     return summary.title(terms), {"vertical": terms.model_dump(mode="json", exclude_none=True)}
-
-
-def _warn_of_old_releases(request: Request, feature: str) -> None:
-    for member in request.maybe_0_2:
-        request.tell(f"{member} may run p2pfl 0.2, and must upgrade before it can approve {feature}")
 
 
 def _most_ids_for(ids: int) -> int:
@@ -58,15 +48,3 @@ def _most_ids_for(ids: int) -> int:
     room = math.ceil(ROOM_FOR_IDS * ids)
     unit: int = 10 ** max(len(str(room)) - 2, 0)
     return min(math.ceil(room / unit) * unit, MAX_IDS)
-
-
-def _usual_tags(request: Request, terms: VerticalTerms, ids: int) -> str:
-    """Return the default kind of tags for a table of so many ids."""
-    tags = usual_tags(terms, ids)
-    if tags == "transfers" and request.maybe_0_2:
-        request.tell(
-            f"{request.maybe_0_2[0]} may run p2pfl 0.2, so ids are matched on the curve; if all members have a later "
-            "release, --tags transfers is faster"
-        )
-        return "curve"
-    return tags

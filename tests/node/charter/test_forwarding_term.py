@@ -16,7 +16,6 @@ from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.charter.protocol import NOTHING
-from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.disk.charter_file import render_charter, save_charter
 from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.monitoring.paths import FORWARDER_CAN
@@ -31,10 +30,11 @@ def test_what_is_not_in_use_is_not_written():
     assert "forwarding = false" in render_config(PeerConfig(name="a", forwarding=False))
 
 
-@pytest.mark.parametrize(("task", "has_it"), [("quadratics", True), ("quadratics@1", False)])
-def test_a_new_draft_has_it_and_says_so_unless_it_is_for_older_members(tmp_path, task, has_it):
+@pytest.mark.parametrize("task", ["quadratics", "quadratics@1"])
+def test_a_new_draft_has_it_and_says_so(tmp_path, task):
     draft = draft_charter(tmp_path, "c", task, {})
-    assert bool(draft.forwarding) == (FORWARDER_CAN in "".join(describe_charter(draft))) == has_it
+    assert draft.forwarding
+    assert FORWARDER_CAN in "".join(describe_charter(draft))
 
 
 @pytest.fixture
@@ -65,15 +65,9 @@ def test_a_copy_without_it_is_refused_also_from_the_inviter(founding):
         assert store.read() == founding.draft
 
 
-def test_a_change_turns_it_on_once_all_have_upgraded(tmp_path):
+def test_a_change_turns_it_on(tmp_path):
     bank = Consortium(make_consortium(tmp_path, charter=ConsortiumCharter(name="c"))["bank-a"])
     bank.file.create()
-    (bank.file.folder / SERVE_LOCK).touch()
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.5.0"}))
-    with pytest.raises(InvalidConfig, match=r"needs p2pfl 0\.6\.0 at bank-b"):
-        bank.propose_change("forwarding=true")
-    assert not bank.changes()
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.6.0"}))
     change = bank.propose_change("forwarding=true")
     assert f"WEAKER    {FORWARDER_CAN}" in describe_change(bank.file.charter, change)
     assert "lose that connection" in "".join(describe_change(change.charter, bank.file.charter))

@@ -12,7 +12,6 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.consortium.policies import against_job
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import create_home
@@ -107,13 +106,6 @@ def test_a_policy_must_list_the_hash(banks, file):
 def test_noise_and_a_bound_that_would_not_hold_are_refused(banks, file, more, words):
     with pytest.raises(InvalidConfig, match=words):
         propose(banks, file, **more)
-
-
-def test_an_older_member_stops_the_proposal(banks, file):
-    banks["bank-a"].file.create()
-    write_peer_state(banks["bank-a"].file, PeerState(releases={"bank-c": "0.5.0"}))
-    with pytest.raises(InvalidConfig, match=r"needs p2pfl 0\.6\.0 at bank-c"):
-        propose(banks, file)
 
 
 def test_a_file_that_can_hide_code_is_refused(banks, file):

@@ -13,7 +13,6 @@ from p2pfl import save_model
 from p2pfl.commands.text.jobs import terms_lines
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Refuse
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.job import KIND, home_of
@@ -131,14 +130,6 @@ def test_a_change_of_dataset_is_never_silent(banks, january):
         config.write_text(original.replace("[datasets.karten]", datasets))
         with pytest.raises(InvalidConfig, match=error):
             told_at(banks, D, same)
-
-
-def test_the_proposer_learns_which_older_member_must_name_its_dataset(banks, january):
-    write_peer_state(banks[A].file, PeerState(releases={B: "0.7.0", D: "0.7.0"}))
-    told = []
-    banks[A].propose(continues=january, tell=told.append)
-    (warning,) = (line for line in told if "does not keep" in line)
-    assert warning.endswith("--dataset karten")
 
 
 def personal(*names):

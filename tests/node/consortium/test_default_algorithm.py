@@ -10,8 +10,8 @@ from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.jobs.training.drift import CORRECTED, CORRECTION, UNCORRECTED
 from p2pfl.web.language import reword
 from tests.living import make_consortium
-from tests.node.consortium.beside_releases import propose
 from tests.node.consortium.offline import Offline
+from tests.node.consortium.proposing import propose
 from tests.node.consortium.sharing import finish, trial_in
 
 SGD = {"trains_with_sgd": True}
@@ -36,10 +36,6 @@ def banks(tmp_path):
     return Offline(make_consortium(tmp_path, charter=ConsortiumCharter(name="banks", forwarding=True)))
 
 
-def beside(release):
-    return {"releases": dict.fromkeys(("bank-b", "bank-c", "bank-d"), release)}
-
-
 def ring(folder, script):
     return trial_in(folder, averaging={"topology": "ring"}, **script)
 
@@ -47,13 +43,11 @@ def ring(folder, script):
 @pytest.mark.parametrize(
     ("script", "changes", "note"),
     [
-        (SGD, beside("0.7.0"), CORRECTED),
-        (SGD, {"averaging": {"join": False}, **beside("0.7.0")}, CORRECTED),
+        (SGD, {}, CORRECTED),
+        (SGD, {"averaging": {"join": False}}, CORRECTED),
         (ADAM, {}, CORRECTED),
-        (ADAM, beside("0.7.0"), UNCORRECTED),
         (ADAM, OWN_MOMENTS, UNCORRECTED),
         ({}, {}, UNCORRECTED),
-        (SGD, beside("0.6.0"), None),
         (SGD, FEDAVG, None),
         (SGD, {"topology": "complete"}, None),
         (SGD, {"averaging": {"masks": "off"}}, None),
@@ -73,8 +67,6 @@ def test_a_new_job(banks, tmp_path, script, changes, note):
     [
         (SGD, {}, True),
         (SGD, {"epsilon": 3}, False),
-        (SGD, beside("0.6.0"), False),
-        (ADAM, beside("0.7.0"), False),
         ({"training": {"share_moments": True, "algorithm": "fedavg"}}, {}, False),
     ],
 )

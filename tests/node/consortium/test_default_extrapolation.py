@@ -1,4 +1,4 @@
-"""A script's job extrapolates by default. Where that gives way, the job has the algorithm of release 0.8.0."""
+"""A script's job extrapolates by default. Where that gives way, the job has the plain algorithm."""
 
 import json
 import re
@@ -17,11 +17,10 @@ from p2pfl.node.jobs.training.extrapolation import extrapolated
 from p2pfl.node.jobs.training.summary import training_facts
 from p2pfl.web.language import reword
 from tests.living import make_consortium
-from tests.node.consortium.beside_releases import propose
 from tests.node.consortium.offline import Offline
+from tests.node.consortium.proposing import propose
 from tests.node.consortium.sharing import METRICS, finish, trial_in
 
-OLD = 'releases.bank-c="0.8.0"'
 RING = "topology=ring"
 PERSONAL = 'training.algorithm=partial-sharing training.options.personal=["head"]'
 MEMBER_DP = "privacy.noise=5 privacy.epsilon=8 training.clip_norm=1"
@@ -58,32 +57,30 @@ def proposed(banks, settings, **values):
         (f"{PERSONAL} {RING}", "partial-sharing of spectral-diffusion"),
         (f"{PERSONAL} training.options.beta=0.0", "partial-sharing of local-sgd"),
         ("training.algorithm=fedavg", "d-psgd"),
-        ("task=script@1", "d-psgd"),
+        ("task=script@1", "spectral"),
         (f"{RING} training.algorithm=exact-diffusion", "exact-diffusion"),
         (f"{RING} trains_with_sgd=false", "d-psgd"),
         (f"{RING} averaging.masks=off", "d-psgd"),
     ],
 )
 def test_a_new_job_and_its_approval(banks, trial, settings, algorithm):
-    job, charter, told = proposed(banks, f"{settings} averaging.trained_only=false", like=trial)
+    job, charter, _ = proposed(banks, f"{settings} averaging.trained_only=false", like=trial)
     assert charter.training.traits.name == algorithm
-    assert ("must run p2pfl 0.9.0" in told) == ("spectral" in algorithm)
     (fact,) = (each for each in training_facts(job.terms()) if each.label == "algorithm")
     assert fact.text == algorithm.split()[0].replace("d-psgd", "fedavg")
 
 
 @pytest.mark.parametrize(
     "settings",
-    ["epsilon=3", MEMBER_DP, "averaging.parts=2", "training.patience=2", OLD, f"{OLD} {RING}", f"{OLD} {PERSONAL}"],
+    ["epsilon=3", MEMBER_DP, "averaging.parts=2", "training.patience=2", f"epsilon=3 {PERSONAL}"],
 )
 def test_the_default_gives_way_and_a_name_is_refused(banks, trial, settings):
     values = {"start": str(trial / "start.safetensors"), "trains_with_sgd": True}
     _, charter, told = proposed(banks, settings, **values)
     assert charter.training == proposed(banks, settings, extrapolates=False, **values)[1].training
-    assert charter.training.traits.corrects_drift == (RING in settings)
+    assert not charter.training.traits.corrects_drift
     expected = "for the faster default, add" if "patience" in settings else "spectral is left out"
     (note,) = (line for line in told.splitlines() if expected in line)
-    assert note.startswith("WARNING") == (OLD in settings)
     assert not re.search("[a-z]+ [a-z]+ [a-z]+", reword("zh", note))
     key = "options.inner" if PERSONAL in settings else "algorithm"
     with pytest.raises(InvalidConfig, match="spectral"):
@@ -116,12 +113,9 @@ def test_the_form_for_groups_never_runs_on_a_ring(banks, trial, setting, why):
         ("training.share_moments=true", RING, "spectral-diffusion"),
         ("training.options.beta=0.5", "", "spectral"),
         (RING, "", "spectral-diffusion"),
-        (RING, OLD, "exact-diffusion"),
         (RING, "topology=groups", "spectral"),
-        (OLD, "", "d-psgd"),
-        (f"{OLD} {RING}", "", "exact-diffusion"),
+        ("training.patience=2", "", "d-psgd"),
         (f"{PERSONAL} {RING}", "", "partial-sharing of spectral-diffusion"),
-        (PERSONAL, OLD, "partial-sharing of local-sgd"),
     ],
 )
 def test_a_later_job_keeps_the_algorithm_or_says_why_not(banks, trial, first, then, algorithm):
@@ -141,8 +135,7 @@ def test_tasks_and_trials_of_older_releases_keep_their_default(banks, tmp_path):
     assert propose(banks, target="default", epsilon="none")[1].training.traits.is_fedavg
 
 
-@pytest.mark.parametrize("settings", ["", RING, PERSONAL])
-def test_a_job_that_falls_back_keeps_the_clip_norm_of_its_trial(banks, trial, settings):
-    save_charter(trial / "charter.toml", proposed(banks, settings, like=trial)[1])
+def test_a_job_that_falls_back_keeps_the_clip_norm_of_its_trial(banks, trial):
+    save_charter(trial / "charter.toml", proposed(banks, "", like=trial)[1])
     (trial / RESULT_FILE).write_text(json.dumps({"clip_norm": 3, "clip_norm_is_safe": True}))
-    assert proposed(banks, f"{settings} {OLD}", like=trial)[1].training.clip_norm == 3
+    assert proposed(banks, "averaging.parts=2", like=trial)[1].training.clip_norm == 3

@@ -15,7 +15,6 @@ from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, RobustScal
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.training import draft
 from p2pfl.script.links.alone.plan import plan_for
@@ -79,14 +78,6 @@ def test_later_jobs_keep_the_list(banks, tmp_path):
         later = bank.propose(**options, tell=print).terms()
         assert (later.files / INPUTS_FILE).read_bytes() == (trial / INPUTS_FILE).read_bytes()
         assert later.charter.model.inputs == first.terms().charter.model.inputs
-
-
-def test_a_member_on_an_older_release_is_named(banks, tmp_path):
-    bank = banks["bank-a"]
-    bank.file.create()
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.9.0", "bank-c": "0.10.0"}))
-    with pytest.raises(InvalidConfig, match=r"p2pfl\.fit needs p2pfl 0\.10\.0 at bank-b;"):
-        bank.propose(like=trial_with(tmp_path, WRITTEN))
 
 
 def test_under_dp_a_list_from_rows_is_neither_proposed_nor_approved(banks, tmp_path, monkeypatch):

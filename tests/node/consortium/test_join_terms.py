@@ -8,18 +8,16 @@ from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.group.feasibility import sharing_faults
 from p2pfl.node.charter.draft_settings import with_settings
-from p2pfl.node.disk.first_release import oldest_release
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.web.language import reword
 from tests.living import make_consortium
-from tests.node.consortium.beside_releases import propose
 from tests.node.consortium.offline import Offline
+from tests.node.consortium.proposing import propose
 from tests.node.consortium.ring_drafts import ring_draft
 from tests.node.consortium.sharing import BOTH, finish, trial_in
 
-OLD = {"bank-c": "0.6.0"}
 MONITOR = {"share_metrics": True, "training": {"monitor": "auc", "patience": 2}}
 
 
@@ -41,29 +39,20 @@ def weak_ends(job):
     return [each.setting for each in weaker]
 
 
-def test_a_new_job_has_a_join_also_if_the_others_releases_are_unknown(banks, ring):
-    job, charter, told = propose(banks, like=ring, averaging={"trained_only": False}, **MONITOR)
+def test_without_a_join_nobody_is_asked_to_settle(banks, ring):
+    job, charter, _ = propose(banks, like=ring, averaging={"join": False})
+    assert (charter.has_last_sum, charter.join_round, charter.averaging.settle_rounds) == (True, None, 0)
+    assert weak_ends(job) == ["averaging.join"]
+
+
+def test_a_new_job_has_a_join(banks, ring):
+    job, charter, _ = propose(banks, like=ring, averaging={"trained_only": False}, **MONITOR)
     assert charter.join_round == 16
-    assert oldest_release(charter).release == "0.7.0"
-    assert "must run p2pfl 0.7.0" in told
     assert not weak_ends(job)
     for fact in ("in the last 4 rounds", "unless 3 of the 4 members", "metrics, from round 17 on"):
         assert fact in job.summary().others_learn
     assert "final averaging" not in str(job.summary())
     assert not sharing_faults(charter, 64)
-
-
-@pytest.mark.parametrize("again", ["like", "continues"])
-def test_beside_an_older_member_nobody_is_asked_to_settle_and_the_join_comes_with_its_upgrade(banks, ring, again):
-    job, charter, told = propose(banks, OLD, like=ring)
-    assert (charter.has_last_sum, charter.join_round, charter.averaging.settle_rounds) == (True, None, 0)
-    assert oldest_release(charter).release == "0.6.0"
-    assert re.search("WARNING: averaging.join is left out.*without secure aggregation.*bank-c", told)
-    assert "training.algorithm" not in told
-    assert weak_ends(job) == ["averaging.join"]
-    _, later, _ = propose(banks, **{again: finish(banks, job).id})
-    assert later.join_round == 16
-    assert later.averaging.settle_rounds
 
 
 @pytest.mark.parametrize(("rounds", "weaker"), [(500, ["averaging.last_sum"]), (0, [])])
@@ -76,7 +65,6 @@ def test_settling_is_weaker(banks, ring, rounds, weaker):
 @pytest.mark.parametrize(
     ("terms", "fault"),
     [
-        ({"releases": OLD, **MONITOR}, "need p2pfl 0.7.0 at bank-c"),
         ({"averaging": {"join": False}, **MONITOR}, "need averaging.join"),
         ({"averaging": {"masks": "off"}, "share_metrics": True}, "need averaging.join"),
         ({"training": {"patience": 2}}, "does not work on a graph"),

@@ -1,26 +1,22 @@
-"""New trainings wait for slow members, unless the topology, the proposer or a member's release rules that out."""
+"""New trainings wait for slow members, unless the topology or the proposer rules that out."""
 
 from dataclasses import replace
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import p2pfl
 from p2pfl.commands.text.charter import describe_charter
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.halving import is_halved
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.charter.word_size import word_size_note
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
-from p2pfl.node.disk.first_release import is_older, oldest_release
 from p2pfl.node.jobs.training.draft import changed_terms
-from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.job_file import JobFile
 from p2pfl.node.jobs.training.summary import summarize
 from p2pfl.node.jobs.training.traffic import traffic_of
-from tests.node.consortium.beside_releases import propose
+from tests.node.consortium.proposing import propose
 from tests.node.homes import TASK
 
 RING = {"topology": "ring", "masks": "off"}
@@ -58,10 +54,6 @@ def test_a_draft_can_be_edited_to_a_fixed_graph(tmp_path):
     assert parse_charter(ring, "draft").deadlines.training == 600
 
 
-def test_a_draft_with_a_task_s_version_suits_older_releases(tmp_path):
-    assert is_older(oldest_release(draft_charter(tmp_path, "x", "quadratics@1", {})).release, "0.4.0")
-
-
 def test_an_own_task_gets_two_hours(tmp_path):
     (tmp_path / "own.py").write_text(TASK.format(inputs=3))
     assert draft_charter(tmp_path, "x", "own.py:Größe", {}).deadlines.training == 7200
@@ -74,30 +66,10 @@ def test_the_term_outlasts_other_changes(tmp_path):
     assert with_settings(without, {}, ["training.rounds=3"]).deadlines.training is None
 
 
-def test_new_terms_are_left_out_for_an_old_member_until_it_upgrades(banks, script):
-    job, charter, told = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.3.0"}, **script)
-    assert is_older(oldest_release(charter).release, "0.4.0")
-    assert "WARNING: deadlines.training is left out" in told
-    assert "0.4.0 at bank-c:" in told
-    _, charter, told = propose(banks, {"bank-b": "0.4.0rc1", "bank-c": "0.10.0"}, like=job.id)
-    assert charter.deadlines.training == 7200
-    assert "0.4.0" not in told
-
-
-@pytest.mark.parametrize(
-    ("release", "deadlines", "seconds"),
-    [("0.6.0", {}, 90), ("0.6.0", {"round": 10}, 15), ("0.6.0", {"reconnect": 0}, None), ("0.5.0", {}, None)],
-)
-def test_the_time_to_reconnect(banks, script, release, deadlines, seconds):
-    _, charter, told = propose(banks, {"bank-b": release}, deadlines=deadlines, **script)
+@pytest.mark.parametrize(("deadlines", "seconds"), [({}, 90), ({"round": 10}, 15), ({"reconnect": 0}, None)])
+def test_the_time_to_reconnect(banks, script, deadlines, seconds):
+    _, charter, _ = propose(banks, deadlines=deadlines, **script)
     assert charter.terms()["deadlines"].get("reconnect") == seconds
-    assert ("WARNING: deadlines.reconnect is left out" in told) == (release == "0.5.0")
-
-
-def test_only_invited_members_count_and_an_unknown_release_is_named(banks, script):
-    _, charter, told = propose(banks, {"bank-c": "0.3.0"}, members=["bank-b"], averaging={"masks": "off"}, **script)
-    assert charter.deadlines.training == 7200
-    assert "bank-b must run p2pfl 0.9.0" in told
 
 
 def test_a_job_that_moves_to_a_fixed_graph_keeps_the_term(banks, script):
@@ -128,29 +100,6 @@ def test_a_clip_norm_that_was_chosen_for_other_steps_is_told(banks, script):
     assert "clip_norm" not in propose(banks, like=job, training={"local_steps": 999, "clip_norm": 2.0})[2]
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
-def test_a_clip_norm_that_must_cover_statistics_for_an_old_member_is_told(banks, script, release):
-    p2pfl.save_model({name: np.ones(4, np.float32) for name in ("w", "running_var")}, script["start"])
-    _, _, told = propose(banks, {"bank-b": release}, training={"clip_norm": 2.0}, **script)
-    assert ("count toward training.clip_norm" in told) == (release == "0.3.0")
-
-
-def test_an_old_member_cannot_split_the_one_sum_of_a_job_with_patience(banks, script):
-    _, charter, _ = propose(banks, training={"patience": 5}, **script)
-    invited = tuple(f"bank-{letter}" for letter in "abcdefghijklmnop")
-    request = Mock(invited=invited, releases={"bank-c": "0.3.0"})
-    with pytest.raises(InvalidConfig, match="at bank-c, and without it"):
-        fitted_to_releases(charter.model_copy(update={"invited": invited}), request)
-
-
-def test_the_bounds_of_a_script_follow_the_oldest_member(banks, script):
-    job, charter, told = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.3.0"}, **script)
-    assert charter.averaging.bounds is None
-    assert "WARNING: averaging.bounds is left out" in told
-    _, charter, _ = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.4.0"}, like=job.id)
-    assert charter.averaging.bounds == "agreed"
-
-
 @pytest.mark.parametrize(
     ("averaging", "note"),
     [({"bits": 16, "change_clip": 2}, "change_clip is ignored"), ({"bits": 8}, "bits = 8 is taken as 16")],
@@ -160,7 +109,6 @@ def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks,
     assert (charter.averaging.bits, charter.averaging.change_clip, is_halved(charter)) == (32, None, True)
     assert told.count(note) == 1
     assert "without a large weight matrix" in told
-    assert oldest_release(with_settings(charter, {}, ["averaging.trained_only=false"])).release == "0.7.0"
     assert "suits the ranges" in str(summarize(job.terms()))
     assert propose(banks, like=job.id)[1].averaging.halved
     _, whole, _ = propose(banks, like=job.id, averaging={"bits": 32})
@@ -177,45 +125,43 @@ def test_a_new_job_gets_the_exact_sum_in_16_bits_and_never_the_lossy_ones(banks,
 
 
 def test_shared_moments_are_shown_and_inherited_until_they_are_turned_off(banks, script):
-    job, charter, _ = propose(banks, {}, training={"share_moments": True}, **script)
+    job, charter, _ = propose(banks, training={"share_moments": True}, **script)
     assert charter.shares_moments
     defended = charter.averaging.model_copy(update={"defense": "norm-check"})
     assert not charter.model_copy(update={"averaging": defended}).shares_moments
     assert "frequencies of classes" in summarize(job.terms()).others_learn
-    assert propose(banks, {}, like=job.id)[1].shares_moments
-    _, plain, _ = propose(banks, {}, like=job.id, training={"share_moments": False})
+    assert propose(banks, like=job.id)[1].shares_moments
+    _, plain, _ = propose(banks, like=job.id, training={"share_moments": False})
     assert "share_moments" not in plain.terms()["training"]
 
 
 @pytest.mark.parametrize(
-    ("releases", "values", "reason"),
+    ("values", "reason"),
     [
-        ({"bank-b": "0.7.0"}, {}, "WARNING: training.share_moments is left out"),
-        ({}, {"epsilon": 3}, "no effect with record-level DP"),
-        ({}, {"privacy": {"noise": 5, "epsilon": 8}}, "no effect with member-level DP"),
-        ({}, {"averaging": {"masks": "off"}}, "no effect without secure aggregation"),
+        ({"epsilon": 3}, "no effect with record-level DP"),
+        ({"privacy": {"noise": 5, "epsilon": 8}}, "no effect with member-level DP"),
+        ({"averaging": {"masks": "off"}}, "no effect without secure aggregation"),
     ],
 )
-def test_a_proposal_says_why_it_shares_no_moments(banks, script, releases, values, reason):
-    job, charter, told = propose(banks, releases, training={"share_moments": True, "clip_norm": 1}, **values, **script)
+def test_a_proposal_says_why_it_shares_no_moments(banks, script, values, reason):
+    job, charter, told = propose(banks, training={"share_moments": True, "clip_norm": 1}, **values, **script)
     assert not charter.shares_moments
     assert reason in told
     assert "Adam" not in str(summarize(job.terms()))
 
 
 @pytest.mark.parametrize(
-    ("releases", "values", "reason"),
+    ("values", "reason"),
     [
-        ({"bank-b": "0.6.0"}, {}, "WARNING: averaging.halved is left out"),
-        ({}, {"topology": "ring"}, "on a graph"),
-        ({}, {"deadlines": {"training": 0}}, "without deadlines.training"),
-        ({}, {"training": {"patience": 3}}, "no training.monitor"),
-        ({}, {"training": {"clip_norm": 1}, "privacy": {"noise": 5, "epsilon": 8}}, "with member-level DP"),
+        ({"topology": "ring"}, "on a graph"),
+        ({"deadlines": {"training": 0}}, "without deadlines.training"),
+        ({"training": {"patience": 3}}, "no training.monitor"),
+        ({"training": {"clip_norm": 1}, "privacy": {"noise": 5, "epsilon": 8}}, "with member-level DP"),
     ],
 )
-def test_a_proposal_says_once_why_its_rounds_keep_32_bits(banks, script, releases, values, reason):
+def test_a_proposal_says_once_why_its_rounds_keep_32_bits(banks, script, values, reason):
     p2pfl.save_model({"w": np.ones((64, 64), np.float32)}, script["start"])
-    _, charter, told = propose(banks, releases, averaging={"bits": 16}, **values, **script)
+    _, charter, told = propose(banks, averaging={"bits": 16}, **values, **script)
     assert not is_halved(charter)
     assert reason in told
     assert told.count("rounds have 32 bits") == 1
@@ -230,15 +176,12 @@ def test_16_bits_are_advised_only_for_a_large_model(banks, script, tmp_path):
         assert ("--set averaging.bits=16" in word_size_note(large, tmp_path)) == is_advised
 
 
-def test_idle_members_count_beside_an_older_member_and_each_approval_says_so(banks, script):
+def test_where_idle_members_count_each_approval_says_so(banks, script):
     def says_so(job):
         return "counts as one that colludes" in job.summary().others_learn
 
-    job, charter, told = propose(banks, {"bank-b": "0.10.0", "bank-c": "0.9.0"}, **script)
-    assert is_older(oldest_release(charter).release, "0.10.0")
-    assert "WARNING: averaging.trained_only is left out, so a member that stops training" in told
-    assert says_so(job)
-    job, charter, _ = propose(banks, {"bank-b": "0.10.0", "bank-c": "0.10.0"}, like=job.id)
+    assert says_so(propose(banks, averaging={"trained_only": False}, **script)[0])
+    job, charter, _ = propose(banks, **script)
     assert charter.counts_trained_only
     assert not says_so(job)
 

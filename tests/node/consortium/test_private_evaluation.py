@@ -30,7 +30,6 @@ from p2pfl.node.consortium import chain_epsilon
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.budgets import epsilon_spent_on
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.mistakes_file import add_mistake
 from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.disk.shared_values import FINAL, write_values
@@ -146,22 +145,12 @@ def test_an_approval_says_why_the_last_script_gave_only_the_loss(banks, training
     assert not notes_at("bank-b", banks["bank-a"].propose(continues=training, epsilon=1))
 
 
-def test_a_repeated_evaluation_keeps_its_noise_and_needs_the_release(banks, evaluation):
+def test_a_repeated_evaluation_keeps_its_noise(banks, evaluation):
     bank = banks["bank-a"]
     assert bank.propose(like=evaluation).terms().charter.privacy == evaluation.terms().charter.privacy
     assert bank.propose(like=evaluation, epsilon=0.5).terms().charter.evaluation_noise.noise > 7
     with pytest.raises(InvalidConfig, match="lists no metrics"):
         bank.propose(like=evaluation, epsilon="none")
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.8.0"}))
-    with pytest.raises(InvalidConfig, match=r"0\.9\.0 at bank-b;"):
-        bank.propose(like=evaluation)
-
-
-def test_the_proposer_hears_who_still_clips_with_a_bias(banks, training):
-    bank, told = banks["bank-a"], []
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.8.0", "bank-c": "0.9.0"}))
-    bank.propose(like=training, tell=told.append)
-    assert any("DP-SGD at bank-b makes the predicted risk" in line for line in told)
 
 
 def test_terms_that_the_charge_does_not_cover_are_refused(evaluation):

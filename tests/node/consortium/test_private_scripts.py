@@ -3,7 +3,6 @@
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.person_file import required_unit
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.trial.settings import TrialSettings
@@ -63,25 +62,3 @@ def test_large_members_get_more_steps_only_by_default_and_under_dp(banks, trial)
     job = finish(banks, banks["bank-a"].propose(like=trial, tell=print))
     assert steps_max(continues=job) == 120
     assert steps_max(continues=job, epsilon="none") is None
-
-
-def test_beside_release_0_8_steps_are_equal_and_an_outer_step_is_refused(banks, trial):
-    bank = banks["bank-a"]
-    bank.file.create()
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.8.0", "bank-c": "0.9.0"}))
-    told = []
-    assert bank.propose(like=trial, tell=told.append).terms().charter.training.steps_max == 12
-    assert any("steps_max is left out" in line for line in told)
-    with pytest.raises(InvalidConfig, match=r"needs p2pfl 0\.9\.0 at bank-b,"):
-        bank.propose(like=trial, training={"algorithm": "fedavgm"}, tell=print)
-
-
-def test_an_older_member_cannot_make_the_proposer_drop_the_noise(banks, trial):
-    bank = banks["bank-a"]
-    bank.file.create()
-    told = []
-    assert bank.propose(like=trial, tell=told.append).terms().charter.is_private_script
-    assert any("must run p2pfl 0.10.0" in line and "--epsilon none" not in line for line in told)
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.4.0", "bank-c": "0.5.0"}))
-    with pytest.raises(InvalidConfig, match=r"DP-SGD need p2pfl 0\.5\.0 at bank-b;"):
-        bank.propose(like=trial, tell=print)

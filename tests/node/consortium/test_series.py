@@ -21,7 +21,6 @@ from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.consortium.runner import Runner
 from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.disk import shared_values
@@ -79,9 +78,6 @@ def test_bad_parameters_get_one_line_and_nothing_is_signed(banks, trial, p2pfl):
         said = p2pfl("propose", banks.folders["bank-a"], "--like", trial, "--param", *options.split(), code=2)
         assert error in said
         assert said.count("\n") == 1
-    write_peer_state(banks["bank-a"].file, PeerState(releases={"bank-b": "0.5.0"}))
-    with pytest.raises(InvalidConfig, match=r"need p2pfl 0\.6\.0 at bank-b"):
-        proposed(banks, trial, 1)
     assert not banks["bank-a"].file.ledger.entries
 
 

@@ -76,21 +76,6 @@ def test_refused_proposals(banks, tmp_path):
         banks["bank-a"].propose(task="quadratics", share_metrics=True)
 
 
-def test_an_older_member_loses_metrics_and_cannot_sum(banks, tmp_path):
-    bank = banks["bank-a"]
-    bank.file.create()
-    write_peer_state(bank.file, PeerState(releases={"bank-b": "0.4.0", "bank-c": "0.5.0"}))
-    trial = trial_in(tmp_path, shared={"metrics": METRICS}, training=STOPPING | {"monitor_mode": "max"})
-    told = []
-    terms = bank.propose(like=trial, tell=told.append).terms().charter.terms()
-    assert {"shared", "monitor", "monitor_mode", "patience"}.isdisjoint([*terms, *terms["training"]])
-    assert sum("is left out" in line for line in told) == 4
-    assert any("averaging.trained_only is left out" in line for line in told)
-    for changes in ({"shared": BOTH}, {"training": NO_ROUNDS, "start": str(trial / "start.safetensors")}):
-        with pytest.raises(InvalidConfig, match=r"0\.5\.0 at bank-b;"):
-            bank.propose(like=trial, **changes)
-
-
 def test_a_site_that_only_tests_gets_the_totals_and_a_warning(tmp_path, p2pfl):
     banks = Offline(make_consortium(tmp_path, BANKS[:4]))
     bank = banks["bank-a"]

@@ -1,7 +1,6 @@
 """New jobs on a graph fill their stars, and members are told what that costs."""
 
 import re
-from unittest.mock import Mock
 
 import networkx as nx
 import numpy as np
@@ -9,12 +8,10 @@ import pytest
 
 import p2pfl
 from p2pfl.commands.text.charter import describe_charter
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms, PrivacyTerms
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
-from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.star_price import clipped_weights, graph_warnings, star_price, starless_warnings
 from p2pfl.web.language import reword
 from p2pfl.web.verdict import training_verdict
@@ -40,15 +37,6 @@ def test_new_and_edited_drafts_fill_stars_where_that_changes_the_draw(tmp_path, 
     edited = with_settings(draft_charter(tmp_path, "x", "quadratics", {}), {}, changes)
     assert draft.averaging.stars == edited.averaging.stars == stars
     assert "stars" not in with_settings(draft, {}, ["averaging.topology=groups"]).terms()["averaging"]
-
-
-@pytest.mark.parametrize(("release", "stars"), [("0.4.0", None), ("0.5.0", "filled")])
-def test_an_older_member_gets_whole_stars(tmp_path, release, stars):
-    draft = draft_charter(tmp_path, "x", "quadratics", {"forwarding": False, "averaging": {"topology": "torus"}})
-    told = []
-    fitted = fitted_to_releases(draft, Mock(invited=("bank",), releases={"bank": release}, tell=told.append))
-    assert fitted.averaging.stars == stars
-    assert any("averaging.stars is left out" in line for line in told) == (stars is None)
 
 
 def on_graph(members, rounds=50, **averaging):
@@ -153,13 +141,6 @@ def test_the_last_sum_follows_edits(tmp_path):
     for change in ("forwarding=false", "averaging.topology=groups", "deadlines.training=0"):
         assert with_settings(ring_draft(tmp_path), {}, [change]).averaging.last_sum is None
     assert not with_settings(ring_draft(tmp_path), {"invited": [f"m{each}" for each in range(65)]}, []).has_last_sum
-
-
-def test_an_older_member_stops_the_proposal_of_a_last_sum(tmp_path):
-    with pytest.raises(InvalidConfig, match=r"0\.6\.0 at bank.*--set averaging.last_sum=false"):
-        fitted_to_releases(
-            ring_draft(tmp_path, forwarding=False, last_sum=True), Mock(invited=("bank",), releases={"bank": "0.5.0"})
-        )
 
 
 def with_last_sum(members, **averaging):

@@ -1,4 +1,4 @@
-"""New jobs let members fit their steps and noise to their rows, unless the proposer or a release rules that out."""
+"""New jobs let members fit their steps and noise to their rows, unless the proposer rules that out."""
 
 from types import SimpleNamespace
 
@@ -15,18 +15,15 @@ from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.task import Data, Examples, load_agreed_task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.tables.input_layout import InputLayout
 
 NO_NOISE = SimpleNamespace(take=lambda size: np.zeros(size, np.int64))
 
 
-def propose(banks, releases=None, **values):
+def propose(banks, **values):
     """Return the proposed job, and what the proposer was told."""
     bank = banks["bank-a"]
-    bank.file.create()
-    write_peer_state(bank.file, PeerState(releases=releases or {}))
     told = []
     return bank.propose(tell=told.append, **values), "\n".join(told)
 
@@ -84,10 +81,9 @@ def test_a_member_alone_makes_the_steps_that_it_makes_in_the_job(banks):
     assert (fitted == fixed).all()
 
 
-def test_the_key_is_left_out_for_an_old_member_until_it_upgrades(banks):
-    old, told = propose(banks, {"bank-c": "0.3.0"}, target="default")
+def test_a_job_without_the_key_makes_equal_steps(banks):
+    old, _ = propose(banks, target="default", training={"steps_max": None})
     assert "steps_max" not in old.terms().charter.terms()["training"]
-    assert "WARNING: training.steps_max is left out" in told
     trainer = trainer_with(banks, old, 100, count=50_000)
     assert trainer.train(trainer.start(), 0).steps == 2
     assert trainer.steps.private.noise.terms == old.terms().charter.privacy.examples

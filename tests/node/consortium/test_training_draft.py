@@ -12,7 +12,6 @@ from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.charter.noise_terms import few_rows_notes, plain_training
-from p2pfl.node.disk.first_release import oldest_release
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.web.forms import job_of
 from tests.living import BANKS, make_consortium
@@ -64,7 +63,6 @@ def test_a_table_gets_noise_for_each_row_without_any_setting(banks):
     income = charter.task.table.columns["income"]  # evenly from 20,000 to 90,000
     assert (income.mean, income.deviation) == (55_000, 20_000)
     assert any("costs accuracy" in line for line in told)
-    assert any("bank-b, bank-c must run p2pfl 0.10.0" in line and "tabular@2" in line for line in told)
 
 
 @pytest.mark.parametrize(
@@ -139,12 +137,6 @@ def test_own_privacy_is_kept(banks):
 def test_a_wrong_epsilon_is_refused(banks, values, fault):
     with pytest.raises(InvalidConfig, match=fault):
         propose(banks, target="default", **values)
-
-
-def test_naming_a_version_gives_terms_that_release_0_2_reads(banks):
-    assert oldest_release(terms(banks, target="default", task="tabular@2", epsilon="none"))[0] == "0.2.0"
-    without_new_terms = {"deadlines": {"training": 0}, "training": {"local_steps": 4}}
-    assert oldest_release(terms(banks, target="default", epsilon="none", **without_new_terms))[0] == "0.3.0"
 
 
 def test_a_task_of_ones_own_has_noise_only_if_asked(banks, tmp_path):

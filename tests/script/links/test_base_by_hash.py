@@ -3,7 +3,6 @@
 import json
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -21,7 +20,6 @@ from p2pfl.node.disk.federation import task_faults
 from p2pfl.node.disk.frozen_base import BASE, Hashed, base_in, hash_of
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.jobs.training import draft_base, footprint
-from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.extrapolation import without_default
 from p2pfl.script.links.alone.plan import plan_for
 from p2pfl.script.trial.buffer_watch import BufferWatch
@@ -176,14 +174,11 @@ def test_a_request_that_can_have_no_effect_is_refused(propose):
         propose(make_model(), base_by_hash=True, task="quadratics", constant=[])
 
 
-def test_the_term_must_be_that_of_the_file_and_needs_a_new_release(job, member):
+def test_the_term_must_be_that_of_the_file(job):
     charter = job.terms().charter
     for base in (None, "0" * 64):
         other = charter.model_copy(update={"model": charter.model.model_copy(update={"base": base})})
         assert "model.base" in task_faults(initial_of(job).with_name("charter.toml"), other)[0]
-    request = SimpleNamespace(invited=BANKS[:3], home=member.file.home, releases={"bank-b": "0.6.0"})
-    with pytest.raises(InvalidConfig, match=r"base by hash needs p2pfl 0\.7\.0 at bank-b"):
-        fitted_to_releases(without_default(charter), request)
 
 
 @pytest.mark.parametrize(("name", "digest"), [("w", "0" * 64), ("two\nlines", "0" * 64), ("v", "no hash")])

@@ -375,12 +375,6 @@ def test_the_share_that_is_left_comes_with_its_reason(banks):
     assert rho_for(budget) // rho_for(epsilon) == studies
 
 
-def test_the_proposer_is_told_who_may_have_to_upgrade(banks):
-    told = []
-    banks["bank-a"].propose(CROSSTAB, tell=told.append)
-    assert "bank-b may run p2pfl 0.2, and must upgrade before it can approve a study with noise" in told
-
-
 @pytest.mark.parametrize("name", ["loans", "loans.2024", "贷款"])
 def test_the_advised_heading_is_that_of_the_data_set(name):
     advice = refusal(person_column, Dataset(name, {}, DatasetLimits()))

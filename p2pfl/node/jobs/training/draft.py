@@ -58,7 +58,6 @@ from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.node.jobs.training.draft_algorithm import kept_files, undecided, with_algorithm, with_default_algorithm
 from p2pfl.node.jobs.training.draft_base import proposed_start
-from p2pfl.node.jobs.training.draft_releases import fitted_to_releases, tell_needed_release
 from p2pfl.node.jobs.training.draft_shared import has_no_rounds, with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.extrapolation import with_named_form
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
@@ -115,7 +114,7 @@ def declined_keys(before: Charter) -> tuple[str, ...]:
 def finished_draft(
     draft: Charter, request: Request, given: JobFile, earlier: Job[Charter] | None, kept: Collection[str]
 ) -> Charter:
-    """Return the draft as the invited members can read it, and tell the proposer what its settings cost.
+    """Return the draft with its defaults, and tell the proposer what its settings cost.
 
     `kept` has the dotted names of keys that stay as an earlier job had them, and so get no default.
     """
@@ -134,15 +133,9 @@ def finished_draft(
         request.tell(note)
     if draft.training.share_moments and draft.obstacle_to_moments:
         request.tell(f"training.share_moments has no effect {draft.obstacle_to_moments}")
-    # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
-    _, version = source_and_version(given.task.source or "")
-    *older_versions, _ = BUILT_IN.get(draft.task.source, [None])  # `--like` keeps a version without naming it.
-    expects_old = version is not None or draft.task.sha256 in older_versions
-    draft = fitted_to_releases(draft, request, expects_old=expects_old)
     tell_inputs(draft, request)
     before = None if earlier is None else earlier.charter
-    draft = with_default_algorithm(draft, request, given, before, expects_old=expects_old)
-    tell_needed_release(draft, request)
+    draft = with_default_algorithm(draft, request, given, before)
     if "settle_rounds" not in (given.averaging or {}):
         draft = without_fallback(draft)
     return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
@@ -172,9 +165,7 @@ def _new_training(request: Request, given: JobFile) -> Charter:
             start=start,
             constant=given.constant,
             tell=tell,
-            # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain
-            # version of the task may have members with such a release.
-            names_seed=version is None,
+            names_seed=True,
         )
         if start is not None and not warning_about_start(start):
             runs = request.home.path.glob(f"{JOBS_FOLDER}/*/{RUN_FOLDER}")

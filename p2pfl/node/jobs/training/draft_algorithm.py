@@ -4,7 +4,6 @@ from typing import Any
 
 from torch.optim import SGD
 
-from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.core.charter import Charter
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import TrainingTerms
@@ -12,11 +11,9 @@ from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task import blame, load_agreed_task, make_model, with_learning_rate
 from p2pfl.learning.trainers.own_algorithm import agreed_algorithm, pinned
 from p2pfl.node.disk.charter_file import files_of
-from p2pfl.node.disk.first_release import is_older
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind import Job, Request
 from p2pfl.node.jobs.training import drift, extrapolation
-from p2pfl.node.jobs.training.draft_releases import older_members
 from p2pfl.node.jobs.training.job_file import JobFile
 
 _UNSUITED = "{} is left out, because it does not suit this job's settings or members"
@@ -32,26 +29,24 @@ def undecided(before: Charter, given: JobFile) -> Charter:
     return before
 
 
-def with_default_algorithm(
-    draft: Charter, request: Request, given: JobFile, before: Charter | None, *, expects_old: bool
-) -> Charter:
-    """Return a draft with the default algorithm. It must fit the members' releases already.
+def with_default_algorithm(draft: Charter, request: Request, given: JobFile, before: Charter | None) -> Charter:
+    """Return a draft with the default algorithm.
 
     A job gets no extrapolation that the job `before` it lacked, and no correction that this could have had, because its
-    proposer may have declined them. With `expects_old`, members whose release is unknown count as too old.
+    proposer may have declined them.
     """
     draft = extrapolation.in_fitting_form(draft)
     if draft.is_evaluation or not extrapolation.is_open(given.training):
         return draft
     is_plain = draft.training.traits.is_fedavg
-    can_correct = is_plain and drift.can_correct_drift(draft) and _do_all_know_correction(draft, request)
+    can_correct = is_plain and drift.can_correct_drift(draft)
     is_suited = (can_correct or draft.is_script) and _suits_correction(draft, request, given, before)
     if can_correct and is_suited:
         draft = drift.corrected(draft)
     had_extrapolation = before is not None and extrapolation.without_default(before) is not before
     note = ""
     if had_extrapolation or (before is None and given.extrapolates):
-        draft, note = _extrapolated(draft, request, suits_correction=is_suited, expects_old=expects_old)
+        draft, note = extrapolation.extrapolated(draft, suits_correction=is_suited)
     traits = draft.training.traits
     if before is not None and not (note or traits.extrapolates or traits.corrects_drift):
         if had_extrapolation:
@@ -65,30 +60,10 @@ def with_default_algorithm(
     return draft
 
 
-def _extrapolated(
-    draft: Charter, request: Request, *, suits_correction: bool, expects_old: bool
-) -> tuple[Charter, str]:
-    changed, note = extrapolation.extrapolated(draft, suits_correction=suits_correction)
-    release = changed.training.traits.first_release
-    if changed is not draft and (old := older_members(draft, request, release, or_unknown=expects_old)):
-        return draft, (
-            f"WARNING: {extrapolation.IN_GROUPS} is left out, so the model can be clearly worse; it needs p2pfl "
-            f"{release} at {', '.join(old)}: ask for an upgrade"
-        )
-    return changed, note
-
-
 def _suits_correction(draft: Charter, request: Request, given: JobFile, before: Charter | None) -> bool:
     if before is not None and drift.can_correct_drift(before):
         return before.training.traits.corrects_drift and (draft.shares_moments or not before.shares_moments)
     return draft.shares_moments or given.trains_with_sgd or _has_task_with_sgd(draft, request)
-
-
-def _do_all_know_correction(draft: Charter, request: Request) -> bool:
-    if draft.averaging.join:  # It came with the same release.
-        return True
-    others = set(request.invited) - {request.home.config.name}
-    return not any(is_older(request.releases.get(name, "0"), TRAITS[drift.CORRECTION].first_release) for name in others)
 
 
 def _has_task_with_sgd(draft: Charter, request: Request) -> bool:
