@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, Dataset
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script import joined
-from p2pfl.script.mistakes.local_inputs import held_objects
+from p2pfl.script.variables import held_objects
 from tests.script.small_loop import own_folder  # noqa: F401 - a fixture
 from tests.script.stand_in import StandIn
 

@@ -23,7 +23,7 @@ from p2pfl.core.inputs import (
 from p2pfl.script.inputs.selection import selected_columns
 from p2pfl.script.inputs.steps import CALLER, Branch, Layout, refused
 from p2pfl.script.inputs.table import Counted, Table, center_and_spread, features_of
-from p2pfl.script.mistakes.local_inputs import held_objects
+from p2pfl.script.variables import held_objects
 from p2pfl.script.warning import Mistake, some, warn
 
 _MANY_VALUES = 20

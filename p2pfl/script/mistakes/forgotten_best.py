@@ -19,7 +19,7 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
-from p2pfl.script.mistakes.local_inputs import held_objects, scopes
+from p2pfl.script.variables import held_objects, scopes
 from p2pfl.script.warning import Mistake, is_library, some
 
 FORGOTTEN_BEST = Mistake(

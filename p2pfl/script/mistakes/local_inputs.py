@@ -4,20 +4,16 @@ It reads the variables of the script's frames and of `__main__`, and what the sc
 neither pandas nor scikit-learn.
 """
 
-import inspect
 import sys
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from itertools import islice
-from traceback import walk_stack
-from types import FrameType
 from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
-from p2pfl.script.warning import Mistake, is_library
+from p2pfl.script.variables import held_objects, is_a, walk
+from p2pfl.script.warning import Mistake
 
 OWN_TRANSFORMER = Mistake(
     "local-inputs",
@@ -45,10 +41,6 @@ _ADVICE_UNDER_DP = (
 )
 _STATELESS = {"Binarizer", "FunctionTransformer", "Normalizer", "PolynomialFeatures"}
 _CHOOSING = ("sklearn.feature_selection.", "sklearn.decomposition.", "sklearn.feature_extraction.")
-_MAX_OBJECTS = 20_000
-_MAX_ITEMS = 64
-"""Of a list or dict. A long one holds data, and a dict with an encoder for each column shows in its first items."""
-_MAX_DEPTH = 8
 _MAX_ROWS = 100_000
 """In which categories are counted."""
 
@@ -65,83 +57,18 @@ def local_inputs(weights: Weights, charter: Charter, pooled: Sequence[Any]) -> M
     return mistake if mistake is None or charter.privacy is None else replace(mistake, advice=_ADVICE_UNDER_DP)
 
 
-def held_objects() -> Iterator[tuple[str, Any]]:
-    """Yield the script's variables and then what they hold, each with the name of its variable."""
-    return _held_objects(scopes())
-
-
 def _finding(weights: Weights, pooled: Sequence[Any]) -> Mistake | None:
     width = _input_width(weights)
     table = None
-    pooled_kinds = {type(part) for _, part in _held_objects([{"pooled": list(pooled)}])}
+    pooled_kinds = {type(part.value) for part in walk([{"pooled": list(pooled)}])}
     for name, value in held_objects():
         if type(value) not in pooled_kinds and _depends_on_rows(value):
             return OWN_TRANSFORMER.format(kind=type(value).__name__, name=name)
         if _chooses_features(value, width):
             return OWN_FEATURES.format(kind=type(value).__name__, name=name)
-        if table is None and width > 1 and _is_a(value, "pandas", "DataFrame") and _gives_inputs(value, width):
+        if table is None and width > 1 and is_a(value, "pandas", "DataFrame") and _gives_inputs(value, width):
             table = name
     return None if table is None or pooled else OWN_TABLE.format(name=table)
-
-
-def _held_objects(scopes: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
-    """Yield these variables and then what they hold, each with the name of its variable."""
-    waiting = deque((name, value, 0) for scope in scopes for name, value in list(scope.items()))
-    seen: set[int] = set()
-    while waiting and len(seen) < _MAX_OBJECTS:
-        name, value, depth = waiting.popleft()
-        if id(value) in seen or str(name).startswith("__"):
-            continue
-        seen.add(id(value))
-        yield name, value
-        if depth < _MAX_DEPTH:
-            waiting.extend((name, part, depth + 1) for part in _parts_of(value))
-
-
-def scopes() -> Iterator[Mapping[str, Any]]:
-    """Yield the local and global variables of the script's functions that are under way."""
-    for frame, _ in walk_stack(inspect.currentframe()):
-        if not is_library(frame.f_code.co_filename):
-            yield _variables_of(frame)
-            yield frame.f_globals
-    yield getattr(sys.modules.get("__main__"), "__dict__", {})
-
-
-def _variables_of(frame: FrameType) -> dict[str, Any]:
-    """Return a frame's local variables, without keeping alive what the script deletes later.
-
-    Before Python 3.13, reading them leaves a snapshot in a function's frame. It is emptied again, unless the script or
-    a debugger holds it too, as after `locals()`.
-    """
-    snapshot = frame.f_locals
-    variables = dict(snapshot)
-    code = frame.f_code
-    # The three references are the frame's, ours, and the argument.
-    if type(snapshot) is dict and code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(snapshot) == 3:
-        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            snapshot.pop(name, None)
-    return variables
-
-
-def _parts_of(value: Any) -> list[Any]:
-    """Return what a container, a pipeline, a loader, a dataset or an object of the script's own class holds."""
-    kind = type(value)
-    if issubclass(kind, dict):
-        return list(islice(dict.values(value), _MAX_ITEMS))
-    if kind in (list, tuple):
-        return list(value[:_MAX_ITEMS])
-    module = str(kind.__module__)
-    is_own = module == "__main__" or not is_library(getattr(sys.modules.get(module), "__file__", None) or "<frozen")
-    if kind.__dictoffset__ and (
-        is_own or module.startswith(("sklearn.pipeline", "sklearn.compose", "torch.utils.data"))
-    ):
-        return list(object.__getattribute__(value, "__dict__").values())
-    return []
-
-
-def _is_a(value: Any, module: str, name: str) -> bool:
-    """Unlike `isinstance`, this runs no code of a lazy proxy."""
-    return issubclass(type(value), getattr(sys.modules.get(module), name, ()))
 
 
 def _depends_on_rows(value: Any) -> bool:

@@ -15,12 +15,12 @@ from torch import nn
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import tensor_of
-from p2pfl.script.mistakes.local_inputs import held_objects
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys
 from p2pfl.script.mistakes.progress_watch import Samples
 from p2pfl.script.mistakes.samples import arrays_of, sample, samples_of
 from p2pfl.script.model.shards import is_sharded
 from p2pfl.script.model.weights import Weights
+from p2pfl.script.variables import held_objects
 from p2pfl.script.warning import Mistake
 
 STALE_COPY = Mistake(
