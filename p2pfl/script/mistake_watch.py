@@ -229,7 +229,7 @@ class MistakeWatch:
         if self._copies is not None:
             self._copies.begin_round(request.round)
         if self.end_check is not None and is_exact:
-            self.end_check.begin_round(request.round, is_global=bool(request.is_global))
+            self.end_check.begin_round(request.round, is_global=request.is_global)
 
     @contextmanager
     def round(self, round: int) -> Iterator[None]:

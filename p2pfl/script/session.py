@@ -339,7 +339,7 @@ class Session:
             if isinstance(request, Train):
                 self._paid_request = replace(request) if request.paid_steps else None
                 self._restore(request)
-                self.is_global = not self._is_on_graph if request.is_global is None else request.is_global
+                self.is_global = request.is_global
             self.watch.note_request(request, is_global=self.is_global)
             if isinstance(request, Train):
                 self.loss = None
@@ -446,7 +446,6 @@ class Session:
             personal,
             script=script_name(),
             code=self._code,
-            takes_notices=True,
             has_summed=self._has_summed,
             unit=None if self.private is None else self.private.unit,
             total_steps=self.total_steps,

@@ -16,10 +16,7 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.trainers.script_stopping import OWN_LOSS
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
-    Evaluate,
     Evaluated,
-    Train,
-    TrainAnswer,
     packed,
     unpacked,
 )
@@ -84,12 +81,6 @@ def test_closing_ends_the_connection_although_a_worker_holds_the_socket():
         assert not peer.is_silent_for(0)
     with pytest.raises(ConnectionError):
         peer.receive()
-
-
-def test_messages_have_the_keys_of_0_4_0_and_unknown_keys_are_ignored():
-    assert packed(Train(2, {}, b"x", ["w"])).items() >= {"round": 2, "kept": [b"x"], "warnings": ["w"]}.items()
-    assert "round" not in packed(Evaluate())
-    assert unpacked(TrainAnswer, {"loss": 1.0, "tensors": {}, "kept": b"x", "newer": 1}) == TrainAnswer(1.0, {}, [b"x"])
 
 
 def test_a_large_kept_state_is_sent_in_pieces_that_macos_takes(monkeypatch):

@@ -76,7 +76,7 @@ def test_constants_are_neither_sent_nor_stored_but_a_members_own_tensors_are(hom
         restarted.restore({"loop": {}, "held": {}}, Mock())
 
 
-def test_an_older_script_gets_the_constants_and_is_refused_once_if_it_changes_one(home):
+def test_a_script_without_the_start_file_gets_the_constants_and_is_refused_once_if_it_changes_one(home):
     changes = iter((1, 0))
     task, link = joined(home, lambda tensors: tensors | {"base": tensors["base"] + next(changes)}, constants=())
     assert run(task.make_steps(1)) == 1

@@ -42,7 +42,7 @@ class StandIn:
     Attributes:
         numbers: the rounds that are still to come.
         crash_before: the round before which the script ends with `Crash`, once.
-        is_global: by round, whether it begins with a global model. Of other rounds it says nothing, like 0.6.0.
+        is_global: by round, whether it begins with a global model. Other rounds do, except on a graph.
         of_train: further fields of each request.
         answers: the script's, one for each round.
     """
@@ -57,6 +57,7 @@ class StandIn:
         self.average = average
         self.crash_before = crash_before
         self.is_global = {}
+        self.is_on_graph = False
         self.of_train = {}
         self.answers = []
 
@@ -87,7 +88,8 @@ class StandIn:
         kept = self.answers[-1]["kept"] if self.answers and not is_after_round else b""
         tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}
         load(tensors)
-        return Train(self.numbers[0], tensors, kept, is_global=self.is_global.get(self.numbers[0]), **self.of_train)
+        is_global = self.is_global.get(self.numbers[0], not self.is_on_graph)
+        return Train(self.numbers[0], tensors, kept, is_global=is_global, **self.of_train)
 
     def load_last_average(self, load):
         tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}
@@ -103,6 +105,7 @@ class StandIn:
     @contextmanager
     def as_peer(self, **training):
         """Let `p2pfl.join` talk to this, whatever folder it names. `training` goes into the charter."""
+        self.is_on_graph = training.get("topology", "groups") != "groups"
         with (
             mock.patch.object(frameworks, "open_link", lambda *_: nullcontext(self)),
             mock.patch.object(meeting, "open_link", lambda *_: nullcontext(self)),

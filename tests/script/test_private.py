@@ -167,9 +167,15 @@ def test_a_script_computes_nothing_for_an_unpaid_request(peer, monkeypatch, lost
     peer.script()
 
 
+def test_the_peer_refuses_a_script_of_another_release(peer):
+    with closing(peer.connect()) as channel:
+        channel.send(packed(Hello(40, False, {}, unit="row")) | {"release": "0.10.0"})
+        assert "different releases" in channel.receive()["refusal"]
+
+
 def test_the_peer_does_not_rely_on_the_script_s_checks(peer):
     with closing(peer.connect()) as channel:
-        channel.send({"examples": 40, "evaluates": False, "same": {}, "tensors": {}})  # as release 0.4.0 does
+        channel.send(packed(Hello(40, False, {})))
         assert "federation.private" in channel.receive()["refusal"]
     with closing(peer.connect()) as channel:
         channel.send(packed(Hello(40, False, {}, unit="row")))

@@ -43,6 +43,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Totals,
     Train,
     packed,
+    release_fault,
     request_in,
     unpacked,
 )
@@ -338,7 +339,7 @@ class PeerLink:
         except OSError:
             return None
         request = request_in(received)
-        if isinstance(answer, Hello):  # The peer has admitted the script. One of an older release would not note this.
+        if isinstance(answer, Hello):  # The peer has admitted the script.
             note_script(self._run, evaluates_own=answer.own_statistics)
         if isinstance(request, Train):
             write_stage(self._run, Stage.TRAINING)
@@ -409,6 +410,8 @@ class PeerLink:
         while True:
             self._tell_if_waiting(channel, caller)
             received = channel.receive()
+            if fault := release_fault(received):
+                raise InvalidConfig(f"{caller}: {fault}")
             if "refusal" in received:
                 refusal = unpacked(Refusal, received)
                 raise RoundFailed(refusal.refusal) if refusal.of_update else InvalidConfig(refusal.refusal)

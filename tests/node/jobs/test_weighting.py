@@ -11,6 +11,7 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.vector import assign, load_model
 from p2pfl.node.charter.weighting import weight_warnings, weighting_terms
 from p2pfl.node.jobs.training.script import link as script_link
+from p2pfl.node.jobs.training.script.messages import Hello, packed
 from tests.node.jobs.peers import Peers, found
 
 ROUNDS = 3
@@ -93,7 +94,7 @@ def test_members_end_with_the_model_of_a_plain_loop(tmp_path, sizes, most, toler
 def test_a_script_without_a_usable_count_is_refused_and_the_peer_waits_for_the_next(tmp_path, monkeypatch):
     channels = [mock.Mock() for _ in range(3)]
     for channel, examples in zip(channels, (None, 101, 100), strict=True):
-        channel.receive.return_value = {"same": {}, "tensors": {}, "examples": examples, "evaluates": False}
+        channel.receive.return_value = packed(Hello(examples, False, {}))
     monkeypatch.setattr(script_link, "listen", mock.MagicMock())
     monkeypatch.setattr(script_link, "Channel", mock.Mock(side_effect=channels))
     link = script_link.ScriptLink(tmp_path, AveragingTerms(**weighting_terms(100)))

@@ -24,6 +24,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Evaluated,
     Hello,
     TrainAnswer,
+    packed,
 )
 from p2pfl.node.jobs.training.script.steps import metrics_after
 from p2pfl.node.jobs.training.script.task import link_of, warn_script
@@ -134,7 +135,7 @@ def test_a_script_that_has_reconnected_between_two_requests_gets_the_evaluation(
         is_back.wait()
         results.append(metrics_after(2, peer.trainer, peer.trainer.model_after(peer.initial.take(), True)))
 
-    is_back, results, hello = threading.Event(), [], HELLO | {"evaluates": True}
+    is_back, results, hello = threading.Event(), [], packed(Hello(None, True, {}))
     monkeypatch.setattr(InThread, "thread", None)
     monkeypatch.setattr(InThread, "act", evaluate)
     peer = InThread(banks(tmp_path, model)[0])

@@ -14,7 +14,7 @@ from p2pfl.node.jobs.training.script.messages import Hello, Train, Unit
 
 NOT_PRIVATE = (
     "this job has DP-SGD; before the loop write private = federation.private(dataset, loss=...), and in each round "
-    "`for _ in private: optimizer.step()`; that needs p2pfl 0.5.0 and a PyTorch loop of your own"
+    "`for _ in private: optimizer.step()`; that needs a PyTorch loop of your own"
 )
 NO_STEPS = "the round has made no private step, so nothing is sent; in each, write `for _ in private: optimizer.step()`"
 SPENT = (

@@ -8,7 +8,7 @@ The two send in turns. A message of `messages.py` is packed as a dict of JSON va
   or into a file.
 
 On the socket, a message is one byte, `_SIZES`, the JSON with the tensors' layout, and `kept`. That byte says which of
-two shared memories has the tensors, and carries its descriptor if it is new. Up to 0.9.0 it was always 0.
+two shared memories has the tensors, and carries its descriptor if it is new.
 """
 
 import errno

@@ -33,6 +33,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Train,
     TrainAnswer,
     packed,
+    release_fault,
     unpacked,
 )
 from p2pfl.node.jobs.training.script.values import Values, checked_statistics, metrics_fault
@@ -126,6 +127,9 @@ class ScriptLink:
     def _greet(self, channel: Channel) -> None:
         """Read a script's hello, and either accept the script or tell it why not."""
         received = channel.receive()
+        if fault := release_fault(received):
+            channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
+            return
         if received.get("kind") == Sum.__name__:
             channel.send(packed(self._sum(unpacked(Sum, received).values, channel)))
             return
@@ -301,7 +305,7 @@ class ScriptLink:
             self._hang_up()
 
     def _send_warnings(self) -> None:
-        if self.hello.takes_notices and self._turn.acquire(blocking=False):
+        if self._turn.acquire(blocking=False):
             while self._warnings and self._send(Notice(self._warnings[0])):
                 self._warnings.popleft()
             self._turn.release()

@@ -7,7 +7,7 @@ connection of its own, it may send `Sum` and get `Totals`.
 If a script has said that it `validates`, and the algorithm has an outer step, `Train` brings the average. A `Start`
 follows it without an answer in between, so that the peer computes the step while the script validates.
 
-The two may run different releases. So a field keeps its name, a new one has a default, and an unknown one is ignored.
+Both must run one release, which each message names.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import Field, PositiveInt, TypeAdapter
 
+from p2pfl import __version__
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
@@ -44,14 +45,13 @@ class Hello:
         tensors: its personal tensors whose shapes differ from those in the charter's model.
         script: the name of its file, for messages.
         code: the digests of that file and of its local modules.
-        takes_notices: whether it knows `Notice`. Release 0.4.0 does not.
         constants: the names of the tensors that it reads from the initial model's file, and so needs in no request.
         has_summed: whether it has got the totals of `p2pfl.secure_sum`.
         unit: what `federation.private` samples, and `examples` then counts; None without it.
         total_steps: that argument of `p2pfl.join`, or a trainer's epochs. It stays with the peer.
         described: by key, the digests of what the model says of itself; see `described.py`.
         own_statistics: that argument of `p2pfl.join`. It stays with the peer.
-        validates: whether its first round is to bring the average, and then a `Start`. Release 0.9.0 knows none.
+        validates: whether its first round is to bring the average, and then a `Start`.
         allowed: the kinds of mistakes that its user has allowed. They stay with the peer.
     """
 
@@ -62,7 +62,6 @@ class Hello:
     constants: Sequence[str] = ()
     script: Annotated[str, Field(max_length=255)] = ""
     code: Annotated[Mapping[str, Digest], Field(max_length=MAX_CODE_FILES)] = field(default_factory=dict)
-    takes_notices: bool = False
     has_summed: bool = False
     unit: Unit | None = None
     total_steps: PositiveInt | None = None
@@ -82,7 +81,7 @@ class Train:
         warnings: what the script is to show.
         paid_steps: under DP-SGD, how many steps the peer has recorded for this request.
         noisy_count: the job's one noisy number of rows or persons, if the charter hides the exact one.
-        is_global: whether `tensors` are a global model. None from a peer up to 0.6.0.
+        is_global: whether `tensors` are a global model.
         moment_names: the tensors whose second moments of Adam are shared, in the order of `moments`.
         moments: their average in the last sum; None if it is not to be applied.
         members: how many members were in that sum.
@@ -96,7 +95,7 @@ class Train:
     warnings: Sequence[str] = ()
     paid_steps: int = 0
     noisy_count: int | None = None
-    is_global: bool | None = None
+    is_global: bool = False
     moment_names: Sequence[str] = ()
     moments: RawTensor | None = None
     members: int = 0
@@ -267,7 +266,17 @@ def moments_of(message: AnyMessage) -> dict[str, RawTensor]:
 
 def packed(message: AnyMessage) -> dict[str, Any]:
     """Return a message as `Channel.send` takes it."""
-    return json_of(message) | bytes_of(message)
+    return json_of(message) | bytes_of(message) | {"release": __version__}
+
+
+def release_fault(received: Mapping[str, Any]) -> str:
+    """Return why a script and its peer cannot work together; empty if the sender of `received` runs this release."""
+    if received.get("release") == __version__:
+        return ""
+    return (
+        f"the script and its peer run different releases, and only one has p2pfl {__version__}; install that release "
+        "for both, restart p2pfl serve, and start the script again"
+    )
 
 
 def unpacked(kind: type[Message], received: Mapping[str, Any]) -> Message:

@@ -305,7 +305,7 @@ class ScriptSteps(LocalSteps):
         trained = empty_bytes(start.nbytes).view(np.float32)  # from the pool, whose pages need no clearing
         before = self._views(start)
         for name, values in self._views(trained).items():
-            if name not in answered:  # A script of 0.4.0 leaves out what it has frozen.
+            if name not in answered:  # It is still the average; see `_without_average`.
                 np.copyto(values, before[name])
                 continue
             answer = tensor_of(answered[name])
@@ -330,7 +330,7 @@ class ScriptSteps(LocalSteps):
         return frozenset(names if is_changed else ())
 
     def _changed_constants(self, answered: Mapping[str, RawTensor]) -> list[str]:
-        """Check the constants that a script has sent because it does not know them as such, as under 0.4.0."""
+        """Return the constants that a script has sent back with other values."""
         sent_back = {name: tensor_of(raw) for name, raw in answered.items() if name in self._constants}
         return [
             name for name, value in sent_back.items() if checksum(value) != checksum(self._constants[name].to(value))

@@ -98,7 +98,7 @@ def _wait_for_script(
 
 
 def saved_names(task: Task, model: nn.Module) -> set[str] | None:
-    """Return the tensors that a member's result must have; None for all. A script of 0.4.0 reads only that file."""
+    """Return the tensors that a member's result must have; None for all."""
     link = link_of(task)
     if link is None or not record_of(model).is_mapped:
         return None
