@@ -143,7 +143,7 @@ def measure(folder: Path, people: int, row_count: int) -> dict[str, float]:
         {"id": str(rows.ids[row]), "a": rows.bank_x[0, row], "b": rows.bank_x[1, row]} for row in range(SCORED_ROWS)
     ]
     with both_peers(folder):
-        scores = result.predict(applicants, print)["p_1"]
+        scores = result.predict(applicants, print)["p(1)"]
     figures["score_error"] = float(np.abs(scores - predicted[:SCORED_ROWS]).max())
     return figures
 

@@ -30,7 +30,7 @@ def contributions(
     ] = None,
     *,
     output: Annotated[
-        Path | None, typer.Option("--output", "--out", "-o", help="Write what an auditor needs into this new folder.")
+        Path | None, typer.Option("--output", "-o", help="Write what an auditor needs into this new folder.")
     ] = None,
     check: Annotated[Path | None, typer.Option(help="As an auditor: compute the value in such a folder again.")] = None,
     as_json: AsJson = False,

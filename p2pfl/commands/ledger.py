@@ -27,7 +27,7 @@ def ledger(
     folder: MemberFolder = Path(),
     *,
     output: Annotated[
-        Path | None, typer.Option("--output", "--out", "-o", help="Write it to this file, sealed, for an auditor.")
+        Path | None, typer.Option("--output", "-o", help="Write it to this file, sealed, for an auditor.")
     ] = None,
     job: Annotated[
         str | None, typer.Option(help="Only this job's entries. With --output: its signed provenance record.")

@@ -1,3 +1,5 @@
-"""Names that programs import from here; see `p2pfl.lab.results.comparison`."""
+"""Two names of `p2pfl.lab.results.comparison` that the manual imports from here."""
 
-from p2pfl.lab.results.comparison import *  # noqa: F403
+from p2pfl.lab.results.comparison import compare, save_comparison
+
+__all__ = ["compare", "save_comparison"]

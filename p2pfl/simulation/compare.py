@@ -1,5 +1,10 @@
-"""The former place of `p2pfl.lab.results.comparison`; programs written for release 0.1.0 import it here."""
+"""Two names of `p2pfl.lab.results.comparison` that the manual lists here. They load on use, since `lab` is above."""
 
-from p2pfl.core.former_paths import forward
+from importlib import import_module
+from typing import Any
 
-__getattr__, __dir__ = forward(__name__, "p2pfl.lab.results.comparison", "p2pfl.lab.results.labels")
+
+def __getattr__(name: str) -> Any:
+    if name not in ("compare", "save_comparison"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module("p2pfl.lab.results.comparison"), name)

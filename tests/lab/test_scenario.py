@@ -258,7 +258,6 @@ def test_a_scenario_of_release_0_1_0_is_read(tmp_path):
     assert set(found.sweep) == {"defense.rule", "data.alpha"}
     assert set(load(str(path), ["defence.rule=clipping"]).sweep) == {"data.alpha"}
     assert found == validate(Scenario, {**found.settings(), "defence": found.settings()["defense"]}, "a program")
-    assert found.defence is found.defense
     path.write_text("[defence]\nshare = 0.1\n[defense]\nrule = 'krum'\n")
     with pytest.raises(InvalidConfig, match=r"\[defence\] is the former name of \[defense\]"):
         load(str(path))

@@ -15,7 +15,7 @@ from p2pfl.models.cutoffs import choose_cutoff
 from p2pfl.models.network_model import score
 from p2pfl.models.predictions import PredictOptions, predict_file
 from p2pfl.node.disk import table_files
-from p2pfl.report.table_files import as_csv, write_table
+from p2pfl.node.disk.table_files import as_csv, write_table
 from p2pfl.tables.table import read_table
 from tests.report.trained import NUMBER, TERMS, network_model, write_rows
 

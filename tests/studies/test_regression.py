@@ -69,8 +69,6 @@ def test_weights_clusters_and_own_intercepts_are_those_of_r(family):
     figures = [*plain["fit"]["AIC"], *plain["fit"]["null deviance"], plain["intercept"]["estimate"][0]]
     assert_allclose([tsize.estimate, *errors, *figures], with_intercepts, rtol=1e-6)
     assert ("t" in tsize) == (family in ("linear", "gamma"))
-    if family == "gamma":
-        assert tsize["z"] == tsize["t"], "programs for release 0.2.0 read this column"
 
     shared = answer_of(study.changed(cluster="id"), hospitals())
     figures = [*shared["fit"]["AIC"], *shared["fit"]["null deviance"], row_of(shared, "coefficients", "tsize").error]

@@ -387,10 +387,9 @@ def test_three_members_go_from_a_count_to_a_scored_applicant_although_one_is_kil
         held = [row for row, each in zip(rows, is_held, strict=True) if each]
         scores = result.predict(held)
         y = np.array([row["default"] == "yes" for row in held], float)
-        assert metrics_of(y, scores["p_yes"], True) == pytest.approx(report.together, abs=1e-12)
-        assert result.predict_one({"customer": int(held[0]["customer"]), "debt": float(held[0]["debt"])}) == (
-            scores["p_yes"][0], "together", "",
-        )  # fmt: skip
+        assert metrics_of(y, scores["p(yes)"], True) == pytest.approx(report.together, abs=1e-12)
+        score = result.predict_one({"customer": int(held[0]["customer"]), "debt": float(held[0]["debt"])})
+        assert (score.value, score.model, score.note) == (scores["p(yes)"][0], "together", "")
 
         def predicted(*words):
             return list(csv.DictReader(io.StringIO(p2pfl("predict", bank, *words, "--job", job.id[:8]))))
@@ -399,7 +398,7 @@ def test_three_members_go_from_a_count_to_a_scored_applicant_although_one_is_kil
             tmp_path / "some.csv", {"customer": [held[0]["customer"], 5, 6], "debt": [held[0]["debt"], 1, "x"]}
         )
         found = predicted(some)
-        assert float(found[0]["p_yes"]) == pytest.approx(scores["p_yes"][0], rel=1e-5)
+        assert float(found[0]["p(yes)"]) == pytest.approx(scores["p(yes)"][0], rel=1e-5)
         assert [row["model"] for row in found] == ["together", "alone", ""]
         assert found[1]["note"] == "telco does not know this person"
         applicant = "--applicant", f"customer={held[0]['customer']}", "--applicant", f"debt={held[0]['debt']}"

@@ -58,11 +58,13 @@ def test_the_psi_is_that_of_the_formula_and_chance_is_no_shift():
 )
 def test_a_partner_whose_table_no_longer_fits_is_told_and_the_rows_say_so(pair, capsys, column, change):
     pair.deliver(**{column: change(pair.columns[column])})
-    assert pair.result().predict_one(pair.rows[0])[1:] == ("alone", MISFIT)
+    score = pair.result().predict_one(pair.rows[0])
+    assert (score.model, score.note) == ("alone", MISFIT)
     assert column in capsys.readouterr().err
     assert lookups_today(pair.shop.folder) == 0
     pair.deliver()
-    assert pair.result().predict_one(pair.rows[0])[1:] == ("together", "")
+    score = pair.result().predict_one(pair.rows[0])
+    assert (score.model, score.note) == ("together", "")
 
 
 def test_a_model_of_0_2_0_scores_and_notices_numbers_beyond_its_range(pair, capsys):
@@ -96,13 +98,12 @@ def test_a_damaged_id_of_an_applicant_costs_one_row(pair):
 
 def test_one_applicant_has_its_class_and_the_notes_on_its_values(pair):
     score = pair.result().predict_one({"id": "C0000", "age": 410})
-    value, model, note = score
-    assert (model, score.positive) == ("together", "yes")
-    assert note.startswith("age: outside")
+    assert (score.model, score.positive) == ("together", "yes")
+    assert score.note.startswith("age: outside")
     assert "positive='yes'" in repr(score)
     scores = pair.result().predict([{"id": "C0000", "age": 410}])
-    assert list(scores)[:4] == ["id", "p_yes", "model", "note"]
-    assert scores["p_yes"][0] == scores["p(yes)"][0] == value == pytest.approx(1 - scores["p(no)"][0])
+    assert list(scores)[:4] == ["id", "p(no)", "p(yes)", "model"]
+    assert scores["p(yes)"][0] == score.value == pytest.approx(1 - scores["p(no)"][0])
 
 
 def test_a_missing_value_that_training_did_not_have_is_in_the_note(pair):
@@ -145,7 +146,7 @@ def test_a_deadline_gives_the_score_alone_and_a_late_request_costs_no_look_up(pa
         assert has_begun.wait(30)
         late = result.predict_one(pair.rows[1], deadline=0.01)
         may_go_on.set()
-    assert late[1:] == ("alone", "shop has not answered within 0.01 s")
+    assert (late.model, late.note) == ("alone", "shop has not answered within 0.01 s")
     assert result.predict_one(pair.rows[2], deadline=30).model == "together"
     assert lookups_today(pair.shop.folder) == 2
     with pytest.raises(InvalidConfig, match="seconds above 0"):

@@ -128,7 +128,8 @@ def test_a_request_that_breaks_off_is_scored_alone_and_the_next_is_right(pair, n
 
     with monkeypatch.context() as patch:
         patch.setattr(shared_scoring, "owner_shares", broken)
-        assert result.predict_one(pair.rows[0])[1:] == ("alone", "shop is absent: its peer does not answer")
+        score = result.predict_one(pair.rows[0])
+        assert (score.model, score.note) == ("alone", "shop is absent: its peer does not answer")
     assert result.predict_one(pair.rows[0]) == expected
     assert len(new_sessions) == 6
 
@@ -146,7 +147,10 @@ def test_parts_of_two_attempts_do_not_score(pair):
     file.write_text(json.dumps(json.loads(file.read_text()) | {"run": "ab" * 32}))
     pair.restart_shop()
     score = pair.result().predict_one(pair.rows[0])
-    assert score[1:] == ("alone", "shop refuses: its part of the model is from another run; train again")
+    assert (score.model, score.note) == (
+        "alone",
+        "shop refuses: its part of the model is from another run; train again",
+    )
 
 
 def test_a_reason_of_the_joint_trees_is_what_they_add_to_the_score_alone(pair):

@@ -37,8 +37,8 @@ def assert_scores_as_in_training(result, table):
     scores = result.predict(held_out)
     assert set(scores["model"]) == {"together"}
     y = np.array([row["default"] == "yes" for row in held_out], float)
-    assert metrics_of(y, scores["p_yes"], True) == pytest.approx(result.report.together, abs=1e-9)
-    assert result.predict_one(held_out[0]).value == pytest.approx(scores["p_yes"][0], abs=1e-12)
+    assert metrics_of(y, scores["p(yes)"], True) == pytest.approx(result.report.together, abs=1e-9)
+    assert result.predict_one(held_out[0]).value == pytest.approx(scores["p(yes)"][0], abs=1e-12)
     assert result.predict_one({"customer": 5, "debt": 1}).note == "telco does not know this person"
 
 

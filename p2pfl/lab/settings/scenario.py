@@ -369,11 +369,6 @@ class Scenario(Settings):
         """The name of each peer; none unless a table of sites has names."""
         return self.sites.names if self.sites else ()
 
-    @property
-    def defence(self) -> DefenseTerms:
-        """The name of `defense` in release 0.1.0, for programs that use it."""
-        return self.defense
-
     def slowness_of(self, peer: int) -> float:
         """Return how many times as long as usual the local steps of a peer take."""
         return self.cost.slowness if peer >= self.peers - self.cost.slow else 1.0

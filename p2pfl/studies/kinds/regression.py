@@ -189,8 +189,6 @@ class Regression(WeightedStudy):
             notes.append(f"The model predicts {outcome_name} = {rows[outcome_name].event(self.positive)}.")
         notes += self._member_notes(member, fit)
         tables = list(answer.tables)
-        if self.family == "gamma":
-            tables = [_with_former_z(table) for table in tables]
         if self.member_intercepts:
             own = [[member.name, fit.intercept]]
             tables.append(Table("intercept", "Own intercept", ["member", "estimate"], own, is_own=True))
@@ -266,11 +264,3 @@ class Regression(WeightedStudy):
 def _has_intercept(fit: GlmFit) -> bool:
     """Return whether this member has an intercept. With `member_intercepts`, a constant outcome gives it none."""
     return not math.isnan(fit.intercept)
-
-
-def _with_former_z(table: Table) -> Table:
-    """Copy the coefficients' column `t` to `z`, its name in gamma models of release 0.2.0, which programs may read."""
-    if table.name != "coefficients" or "t" not in table.columns:
-        return table
-    rows = [[*row, statistic] for row, statistic in zip(table.rows, table["t"], strict=True)]
-    return replace(table, columns=[*table.columns, "z"], rows=rows)

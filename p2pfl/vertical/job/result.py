@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.deadline import Deadline
@@ -34,16 +34,9 @@ KNOWN_ENDINGS = (".csv", ".xlsx", ".xls", ".parquet", ".json", ".onnx", ".safete
 """File endings that imply a format. `export` refuses those that it cannot write, and accepts any unknown one."""
 
 
-class _Triple(NamedTuple):
-    """The attributes of a `Score` that are also the items of its tuple."""
-
-    value: float
-    model: str
-    note: str
-
-
-class Score(_Triple):
-    """The score of one applicant. It unpacks into its first three attributes, as programs of 0.2.0 expect.
+@dataclass(frozen=True)
+class Score:
+    """The score of one applicant.
 
     Attributes:
         value: the predicted number, or the probability of the class `positive`.
@@ -54,14 +47,12 @@ class Score(_Triple):
         reasons: the columns and partners that speak most for that class, as many as were asked for.
     """
 
+    value: float
+    model: str
+    note: str
     positive: str | None = None
     points: float | None = None
     reasons: tuple[Reason, ...] = ()
-
-    def __repr__(self) -> str:
-        """Return all attributes that have a value."""
-        attributes = self._asdict() | vars(self)
-        return f"Score({', '.join(f'{name}={value!r}' for name, value in attributes.items())})"
 
 
 @dataclass(frozen=True)
@@ -121,10 +112,9 @@ class VerticalResult:
             reasons: how many reasons each row gets.
 
         Returns:
-            Columns by name, which `pandas.DataFrame` takes: the id; `p_CLASS` or `predicted TARGET`, NaN if the row
-            cannot be read; `model` and `note` as in `Score`; and as for all other models, `p(CLASS)` for each class
-            or `prediction`. A scorecard adds `points`. Reasons are `reason 1`, `effect 1`, for a scorecard
-            `points lost 1`, and so on.
+            Columns by name, which `pandas.DataFrame` takes: the id; `p(CLASS)` for each class or `prediction`, NaN if
+            the row cannot be read; and `model` and `note` as in `Score`. A scorecard adds `points`. Reasons are
+            `reason 1`, `effect 1`, for a scorecard `points lost 1`, and so on.
 
         Raises:
             InvalidConfig: a column is missing, all ids are damaged, or this member has no model.
@@ -156,15 +146,15 @@ class VerticalResult:
         row = {name: cells[0] for name, cells in table.items()}
         if not row["model"]:
             raise InvalidConfig(f"the applicant cannot be scored: {row['note']}")
-        result = Score(float(row[self.scorer.predicted_column]), str(row["model"]), str(row["note"]))
-        if self.model.classes:
-            result.positive = self.model.classes[1]
-        if self.scorer.scale is not None:
-            result.points = float(row["points"])
         ranks = [rank for rank in range(1, reasons + 1) if row.get(f"reason {rank}")]  # A row may have fewer reasons.
-        if ranks:
-            result.reasons = tuple(Reason(str(row[f"reason {rank}"]), float(row[f"effect {rank}"])) for rank in ranks)
-        return result
+        return Score(
+            float(row[self.scorer.predicted_column]),
+            str(row["model"]),
+            str(row["note"]),
+            positive=self.model.classes[1] if self.model.classes else None,
+            points=None if self.scorer.scale is None else float(row["points"]),
+            reasons=tuple(Reason(str(row[f"reason {rank}"]), float(row[f"effect {rank}"])) for rank in ranks),
+        )
 
     @cached_property
     def part(self) -> Model | Part:

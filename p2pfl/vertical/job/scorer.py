@@ -51,9 +51,8 @@ class Scorer:
 
     @property
     def predicted_column(self) -> str:
-        """The name that release 0.2.0 gave the column with the predictions. It is kept for programs that read it."""
-        model = self.model
-        return f"p_{model.classes[1]}" if model.classes else f"predicted {model.target}"
+        """The column with the probability of the positive class, or with the predicted number."""
+        return f"p({self.model.classes[1]})" if self.model.classes else "prediction"
 
     def score_file(
         self,
@@ -115,13 +114,6 @@ class Scorer:
             tell(f"warning: these rows differ from those of the training in {columns}; check their units and codes")
 
     def _columns_of(self, scores: Scores) -> Table:
-        """Return the columns with the scores.
-
-        The first three are those of release 0.2.0, in its order. Then the predictions follow again, under the names
-        that the other kinds of models use.
-        """
-        columns: Table = {self.predicted_column: scores.values, "model": scores.models, "note": scores.notes}
-        if not self.model.classes:
-            return {**columns, "prediction": scores.values}
-        negative, positive = self.model.classes
-        return {**columns, f"p({negative})": 1 - scores.values, f"p({positive})": scores.values}
+        """Return the columns with the scores, under the names that the other kinds of models use."""
+        negative = {f"p({self.model.classes[0]})": 1 - scores.values} if self.model.classes else {}
+        return {**negative, self.predicted_column: scores.values, "model": scores.models, "note": scores.notes}
