@@ -12,11 +12,11 @@ Both must run one release, which each message names.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from importlib.metadata import version
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import Field, PositiveInt, TypeAdapter
 
-from p2pfl import __version__
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
@@ -24,6 +24,7 @@ from p2pfl.node.jobs.training.script.described import MAX_DESCRIBED
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+RELEASE = version("p2pfl-mesh")
 MAIN = "__main__"
 """The key of the script itself in `Hello.code`."""
 MAX_CODE_FILES = 256
@@ -266,15 +267,15 @@ def moments_of(message: AnyMessage) -> dict[str, RawTensor]:
 
 def packed(message: AnyMessage) -> dict[str, Any]:
     """Return a message as `Channel.send` takes it."""
-    return json_of(message) | bytes_of(message) | {"release": __version__}
+    return json_of(message) | bytes_of(message) | {"release": RELEASE}
 
 
 def release_fault(received: Mapping[str, Any]) -> str:
     """Return why a script and its peer cannot work together; empty if the sender of `received` runs this release."""
-    if received.get("release") == __version__:
+    if received.get("release") == RELEASE:
         return ""
     return (
-        f"the script and its peer run different releases, and only one has p2pfl {__version__}; install that release "
+        f"the script and its peer run different releases, and only one has p2pfl {RELEASE}; install that release "
         "for both, restart p2pfl serve, and start the script again"
     )
 
