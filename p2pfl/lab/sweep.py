@@ -23,7 +23,6 @@ from p2pfl.lab.results.runs import Run, open_simulated
 from p2pfl.lab.results.summary import warn_of_optimizers
 from p2pfl.lab.results.tidy import frame_of
 from p2pfl.lab.settings.dotted import get, put
-from p2pfl.lab.settings.former_names import current_key
 from p2pfl.lab.settings.given_graph import graph_title, is_graph_text
 from p2pfl.lab.settings.ineffective import warn_of_ineffective
 from p2pfl.lab.settings.named_files import located
@@ -138,7 +137,7 @@ def varied(scenario: Scenario, lists: Sequence[str]) -> Scenario:
         values = parse_value(value.strip())
         if not isinstance(values, list) or not values:
             raise InvalidConfig(f"--vary {text}: write key=[value, value], such as data.alpha=[0.1, 1.0]")
-        added[current_key(key.strip())] = tuple(values)
+        added[key.strip()] = tuple(values)
     added = located({"sweep": added}, Path())["sweep"]
     kept = {key: values for key, values in scenario.sweep.items() if key not in added}
     return scenario.model_copy(update={"sweep": added | kept})

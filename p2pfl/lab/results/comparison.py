@@ -55,7 +55,6 @@ from p2pfl.lab.results.target import needed, standing_for, stopping_targets
 from p2pfl.lab.results.tidy import key_columns
 from p2pfl.lab.results.tuning import Choice, best_of
 from p2pfl.lab.settings.direction import mode_of
-from p2pfl.lab.settings.former_names import current_key
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.table_files import safe_cell
 
@@ -349,7 +348,6 @@ def compare(
     ranking = partial(standing_for, metric=chosen, target=target, column=AXES[x][0])
     choices = []
     if best is not None:
-        best = current_key(best)
         choices = best_of(runs, best, ranking)
         runs = [choice.run for choice in choices]
     labels, new_names = chosen_labels(labels_of(runs, best), labels)

@@ -1,31 +1,26 @@
-"""Keeps scenario files and programs of release 0.1.0 working, in which a table of a scenario had another name.
-
-A setting's *dotted key* is its table and its name, such as `defense.rule`. A scenario's `sweep` has such keys.
-"""
+"""Brings a scenario that release 0.1.0 has stored, as in a run's folder, to today's names when it is opened."""
 
 from collections.abc import Mapping
 from typing import Any
 
-FORMER_TABLES: Mapping[str, str] = {"defence": "defense"}
-"""Tables that had another name in release 0.1.0, with their present name. Files with the former name are still read."""
+from p2pfl.core.errors import InvalidConfig
 
 
-def current_key(key: str) -> str:
-    """Return a dotted key with the present name of its table, if that has had another one."""
-    table, dot, rest = key.partition(".")
-    return f"{FORMER_TABLES.get(table, table)}{dot}{rest}"
-
-
-def with_current_names(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a scenario's tables under their present names, also in the keys of its sweep.
-
-    A table under its former name replaces one under its present name: a program that was written for release 0.1.0 may
-    add the former to `Scenario.settings()`.
-    """
+def with_current_names(values: Mapping[str, Any], source: str) -> dict[str, Any]:
+    """Return a file's tables with `defense` for `defence` and `quantize` for `quantise`, also in its sweep."""
     renamed = dict(values)
-    for former, current in FORMER_TABLES.items():
-        if former in renamed:
-            renamed[current] = renamed.pop(former)
+    if "defence" in renamed:
+        if "defense" in renamed:
+            raise InvalidConfig(f"{source}: [defence] is the former name of [defense]; put both tables into one")
+        renamed["defense"] = renamed.pop("defence")
+    if isinstance(compression := renamed.get("compression"), Mapping) and "name" in compression:
+        renamed["compression"] = {**compression, "name": _current_compressor(compression["name"])}
     if isinstance(sweep := renamed.get("sweep"), Mapping):
-        renamed["sweep"] = {current_key(key) if isinstance(key, str) else key: sweep[key] for key in sweep}
+        renamed["sweep"] = {key.replace("defence.", "defense."): each for key, each in sweep.items()}
+        if isinstance(names := sweep.get("compression.name"), list):
+            renamed["sweep"]["compression.name"] = list(map(_current_compressor, names))
     return renamed
+
+
+def _current_compressor(name: object) -> object:
+    return "quantize" if name == "quantise" else name

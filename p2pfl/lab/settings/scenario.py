@@ -24,7 +24,6 @@ from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import MAX_IN_GROUPS, PROTECTION, SecurityTerms
 from p2pfl.core.terms.averaging import join_round
 from p2pfl.gossip.round.rules import MIN_MASKED, tolerates
-from p2pfl.lab.settings.former_names import with_current_names
 from p2pfl.lab.settings.given_graph import graph_from, graphs_as_text
 from p2pfl.lab.settings.named_files import identified
 from p2pfl.lab.settings.scenario_sites import Sites
@@ -104,11 +103,6 @@ class Scenario(Settings):
     sweep: dict[str, Annotated[tuple[Any, ...], Field(strict=False, min_length=1)]] = Field(default_factory=dict)
 
     _check_name = field_validator("name")(check_name)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _take_former_names(cls, values: object) -> object:
-        return with_current_names(values) if isinstance(values, Mapping) else values
 
     @field_validator("sweep", mode="before")
     @classmethod

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.lab.settings.dotted import put
-from p2pfl.lab.settings.former_names import FORMER_TABLES, current_key, with_current_names
+from p2pfl.lab.settings.former_names import with_current_names
 from p2pfl.lab.settings.named_files import located
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_sites import FOLDER
@@ -41,13 +41,9 @@ def load(source: str, changes: Sequence[str] = ()) -> Scenario:
         if source not in names():
             raise InvalidConfig(f"{source}: neither a file nor one of {', '.join(names())}")
     values = parse_toml(read_text(path, "a scenario"), str(path))
-    for former, current in FORMER_TABLES.items():
-        if former in values and current in values:
-            raise InvalidConfig(f"{path}: [{former}] is the former name of [{current}]; put both tables into one")
-    values = located(with_current_names(values), path.parent)  # `located` resolves relative paths against a folder.
+    values = located(with_current_names(values, str(path)), path.parent)
     for change in changes:
         key, value = parse_change(change)
-        key = current_key(key)
         values = _without_sweep_of(put(values, key, value), key)
     values.setdefault("name", path.stem)
     return validate(Scenario, located(values, Path()), str(path))

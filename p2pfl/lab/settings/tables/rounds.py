@@ -28,8 +28,6 @@ FIXED_GRAPHS = (*GRAPHS, "graph", "edges", "stars")
 """Topologies that name a fixed graph. With masks, peers average in its stars, whose sums do not overlap."""
 GRAPHS_OF_PEERS = (*NAMED_GRAPHS, "edges")
 """The fixed graphs that a charter has a name for."""
-FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}
-"""Compressors that had another name in release 0.1.0, with their present name."""
 
 
 class Training(TrainingTerms):
@@ -296,7 +294,7 @@ class CompressionTerms(Settings):
     @field_validator("name")
     @classmethod
     def _is_known(cls, name: str) -> str:
-        return checked_name(FORMER_COMPRESSORS.get(name, name), COMPRESSORS)
+        return checked_name(name, COMPRESSORS)
 
     @field_validator("options")
     @classmethod
