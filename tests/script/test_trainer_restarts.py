@@ -18,12 +18,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
-from p2pfl.core.errors import RoundFailed
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.disk.run_files import CALLBACKS_FILE
 from p2pfl.script.callbacks import lightning_internals, states
 from p2pfl.script.callbacks.folders import unshared_folder
 from p2pfl.script.callbacks.rounds import TrainerRounds
-from p2pfl.script.callbacks.versions import warn_if_older
+from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.loop import lifetime
 from p2pfl.script.role import ALONE, OUTPUT, SERIES_OUTPUT
 from tests.environments import ROOT, python_with
@@ -344,6 +344,19 @@ def test_lightning_without_numbered_files_spares_that_of_an_earlier_job(lightnin
     assert [each.read_text() for each in Path().glob("before-*/*")] == ["earlier"]
 
 
+@pytest.mark.parametrize("crash_before", [1, 2])
+def test_lightning_validates_after_the_same_batches_across_epochs(lightning, crash_before):
+    steps = []
+    noting = lightning.callbacks.LambdaCallback(on_validation_end=lambda trainer, _: steps.append(trainer.global_step))
+    settings = {"val_check_interval": 3, "check_val_every_n_epoch": None, "num_sanity_val_steps": 0}
+    with new_peer(4, crash_before=crash_before):
+        with pytest.raises(Crash):
+            fit(lightning, [noting], enable_checkpointing=False, **settings)
+        steps.clear()
+        fit(lightning, [noting], enable_checkpointing=False, **settings)
+    assert steps == [6, 9, 12][crash_before - 1 :]
+
+
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*worker processes")
 @pytest.mark.parametrize("crash_before", [1, 5])
@@ -488,6 +501,18 @@ def test_hugging_face_spares_the_checkpoints_of_an_earlier_job(transformers, lim
     assert sorted(json.loads(each.read_text()) for each in Path("saved").glob("before-*/*/*")) == moved
 
 
+def test_hugging_face_makes_the_short_step_of_an_interrupted_epoch(transformers):
+    """An epoch has eight batches, in steps of three, three and two."""
+    settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 3, "num_train_epochs": 2}
+    settings |= {"eval_strategy": "no", "save_strategy": "no", "metric_for_best_model": None}
+    with new_peer() as peer:
+        whole = train(transformers, **settings).global_step, peer.tensors["w"].item()
+    with new_peer(crash_before=1) as peer:
+        with pytest.raises(Crash):
+            train(transformers, **settings)
+        assert (train(transformers, **settings).global_step, peer.tensors["w"].item()) == pytest.approx(whole)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
@@ -501,10 +526,10 @@ def test_the_oldest_supported_version(library):
     subprocess.run([python, "-m", "pytest", __file__, *options], cwd=ROOT, check=True)
 
 
-def test_an_older_version_gets_a_warning():
-    warn_if_older("Lightning", "2.10.0rc1", "2.2.0")
-    with pytest.warns(UserWarning, match=r"tested with Lightning 2\.2\.0 or later, and with 2\.1\.4"):
-        warn_if_older("Lightning", "2.1.4", "2.2.0")
+def test_an_older_version_is_refused():
+    verify_version("lightning", "2.10.0rc1", "2.2.0")
+    with pytest.raises(InvalidConfig, match=r"not 2\.1\.4; run pip install 'lightning>=2\.2\.0'"):
+        verify_version("lightning", "2.1.4", "2.2.0")
 
 
 @pytest.mark.long

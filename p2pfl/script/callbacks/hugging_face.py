@@ -17,7 +17,7 @@ import copy
 import inspect
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -45,10 +45,11 @@ from p2pfl.script.callbacks.hugging_face_checkpoints import (
     stateful_parts,
     stateless_callbacks,
 )
+from p2pfl.script.callbacks.hugging_face_short_step import filling_short_step
 from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
-from p2pfl.script.callbacks.versions import warn_if_older
+from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.model.weights import Evaluate
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
@@ -86,6 +87,7 @@ class HuggingFaceCallback(TrainerCallback):
         """The loss of each logged step of this round. A log has the mean of its steps, which is repeated for each."""
         self._steps_since_log = 0
         self._has_restarted = False
+        self._interrupted_epoch = ExitStack()
         self._has_begun_after_last_round = False
         """Whether the script has no step left, not even to repeat. A trainer cannot be stopped before its first step.
         `on_train_end` undoes that step by loading the last average, and until then the trainer must not save."""
@@ -94,6 +96,7 @@ class HuggingFaceCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:
         """Join, and wait for the first round's model."""
+        verify_version("transformers", __version__, OLDEST)
         _verify_settings(args, state)
         optimizer = parts["optimizer"]
         keep = [optimizer, parts["lr_scheduler"], getattr(optimizer, "scaler", None)]
@@ -113,7 +116,6 @@ class HuggingFaceCallback(TrainerCallback):
             steps_in_epoch=in_epoch,
             before_start=lambda session: renew_references(session, trainer),
         )
-        warn_if_older("transformers", __version__, OLDEST)
         # A new list, because the trainer is iterating over the old one.
         handler.callbacks = [_BeforeAll(), *_scripts_callbacks(handler), _AfterAll(self._rounds, trainer)]
         args.output_dir = str(trial_output() or self._rounds.unshared_folder(str(args.output_dir)))
@@ -125,6 +127,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._has_restarted = self._rounds.steps.done > 0
         if self._has_restarted:
             _go_to_step(self._rounds.steps.done, trainer, parts["train_dataloader"])
+            self._interrupted_epoch.enter_context(filling_short_step(trainer))
         self._has_begun_after_last_round = self._rounds.is_finished
         control.should_training_stop = self._rounds.is_finished
 
@@ -161,6 +164,7 @@ class HuggingFaceCallback(TrainerCallback):
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         """Stop skipping batches: `_go_to_step` has set that for the epoch of the restart only."""
         del args, state
+        self._interrupted_epoch.close()
         if self._has_restarted and hasattr(loader := parts["train_dataloader"], "skip_batches"):
             loader.skip_batches = 0
         if self._has_begun_after_last_round:
@@ -194,9 +198,8 @@ class _AfterAll(TrainerCallback):
         self._handler = trainer.callback_handler
         self._output_dir = trainer.args.output_dir
         self._local_checkpoints: set[str] = set()
-        self._is_resuming = rounds.is_resumed and hasattr(trainer, "_determine_best_metric")
-        # No hook can keep a model from becoming the best. If a release lacks this method, `on_train_end` warns.
-        trainer._determine_best_metric = self._is_new_best
+        self._is_resuming = rounds.is_resumed
+        trainer._determine_best_metric = self._is_new_best  # No hook can keep a model from becoming the best.
         trainer._save_checkpoint = self._save_with_states
 
     def _save_with_states(self, *arguments: Any, **options: Any) -> Any:

@@ -19,7 +19,7 @@ from p2pfl.script.callbacks.lightning_checkpoints import KeptCheckpoint, files_o
 from p2pfl.script.callbacks.lightning_internals import Counters
 from p2pfl.script.callbacks.lightning_validation import logged_in_validation, validate
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
-from p2pfl.script.callbacks.versions import warn_if_older
+from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.joined import kept_objects
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
@@ -85,6 +85,7 @@ class LightningCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and wait for the first round's model."""
+        verify_version(Trainer.__module__.partition(".")[0], __version__, OLDEST)
         _verify_settings(trainer)
         finetuners = _callbacks_of(trainer, callbacks.BaseFinetuning)
         counters = Counters(trainer, finetuners)
@@ -109,11 +110,13 @@ class LightningCallback(Callback):
                 steps_in_epoch=self._planned_epoch_steps,
                 unfreezes=bool(finetuners),
             )
-        warn_if_older("Lightning", __version__, OLDEST)
         if self._rounds.steps.is_repeat:  # Checkpoints are due, and named, as at the last step.
             done = self._rounds.steps.done
-            epochs = done // _steps_in_epoch(trainer) if math.isfinite(trainer.num_training_batches) else 0
-            counters.load_state_dict({"epochs": epochs, "global_step": done})
+            epochs, batches = 0, done * trainer.accumulate_grad_batches
+            if math.isfinite(trainer.num_training_batches):
+                epochs, steps = divmod(done, _steps_in_epoch(trainer))
+                batches = epochs * int(trainer.num_training_batches) + steps * trainer.accumulate_grad_batches
+            counters.load_state_dict({"epochs": epochs, "global_step": done, "all_batches": batches})
         self._losses = []
         self._global_step = trainer.global_step
         self._has_trained = False

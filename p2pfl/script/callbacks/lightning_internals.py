@@ -1,6 +1,5 @@
 """What `LightningCallback` needs of a `Trainer`, and Lightning has no public way to do."""
 
-import inspect
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -74,11 +73,12 @@ class Counters:
         was_last_batch_of_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
         epochs = trainer.current_epoch + 1 if was_last_batch_of_epoch else trainer.current_epoch
         state = {"epochs": epochs, "global_step": trainer.global_step}
+        state["all_batches"] = trainer.fit_loop.epoch_loop.batch_progress.total.ready
         if not was_last_batch_of_epoch and math.isfinite(trainer.num_training_batches):
             state |= {"batches": trainer.fit_loop.epoch_loop.batch_idx + 1, "generators": self._generators}
             if hasattr(fetcher := trainer.fit_loop._data_fetcher, "iterator_wrapper"):  # A step may draw several.
                 state["fetched"] = fetcher.fetched
-        if _is_validation_due(trainer.fit_loop):
+        if trainer.fit_loop.epoch_loop._should_check_val_fx(trainer.fit_loop._data_fetcher):
             state["validates"] = True
         if self._finetuners:
             modules = trainer.lightning_module.named_modules()
@@ -94,6 +94,8 @@ class Counters:
         _count(state["epochs"], loop.epoch_progress.total, loop.epoch_progress.current)
         _count(state["global_step"], loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total)
         _count(state["global_step"], loop.epoch_loop.manual_optimization.optim_step_progress.total)
+        # Without `check_val_every_n_epoch`, validations are due by this count. A state of 0.10.0 lacks it.
+        _count(state.get("all_batches", state.get("batches", 0)), loop.epoch_loop.batch_progress.total)
         loop.epoch_loop._batches_that_stepped = state["global_step"]  # the step in logs
         for finetuner, its_state in zip(self._finetuners, state.get("finetuners", ()), strict=False):
             finetuner.load_state_dict(its_state)
@@ -125,13 +127,7 @@ class Counters:
             passes = Passes(iter(source.__next__, None), 0)  # `iter(fetcher)` would shuffle again.
             passes.begin_pass()
             passes.skip_to(min(state.get("fetched", state["batches"]), most))
-        progress = trainer.fit_loop.epoch_loop.batch_progress
-        _count(min(state["batches"], most), progress.total, progress.current)
-
-
-def _is_validation_due(loop: Any) -> bool:
-    is_due = loop.epoch_loop._should_check_val_fx
-    return bool(is_due(loop._data_fetcher) if inspect.signature(is_due).parameters else is_due())  # as before 2.1
+        _count(min(state["batches"], most), trainer.fit_loop.epoch_loop.batch_progress.current)
 
 
 def _count(count: int, *trackers: Any) -> None:
