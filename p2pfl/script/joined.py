@@ -27,13 +27,12 @@ from p2pfl.script.model.description import description_of
 from p2pfl.script.model.pretrained import following_configuration, pretrained_of
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.partitioning import partitioned_examples
-from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE, SAME_STAYS_LOCAL
+from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
 from p2pfl.script.sharing.statistics import Member, fitted_for, joining
 from p2pfl.script.trial.link import open_trial_link
-from p2pfl.script.warning import warn
 
 if TYPE_CHECKING:
     from p2pfl.script.privacy.output_probe import Scale
@@ -89,9 +88,9 @@ def join(
             or else the charter's own training, for which a peer is started, or the one approved job that waits.
         same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
             compares hashes with the other members, and ends the script if its value is not that of most.
-            Under DP-SGD it is not compared, because a hash can show a single row. A model of transformers or PEFT
-            adds its labels and its adapters' scaling. `{}` compares nothing, and turns off the warning about a table
-            that the script prepares without `p2pfl.fit`.
+            They can test guesses against a hash, also under DP, so give only public values. A model of transformers or
+            PEFT adds its labels and its adapters' scaling. `{}` compares nothing, and turns off the warning about a
+            table that the script prepares without `p2pfl.fit`.
         compare_code: whether to compare hashes of the script and its local modules with the other members, and to
             warn if they differ.
         total_steps: the length of your loop, in epochs, batches or whatever `Joined.step` counts. The steps are divided
@@ -468,8 +467,6 @@ class Joined:
         )
         if self._has_told_steps:
             self._session.private.promised_steps()
-        if self._session.digests and charter.is_private_script:
-            warn(SAME_STAYS_LOCAL)
         if self._loop.steps.total is not None and not self._session.has_started:
             self._loop.start()
         return Private(self._session.private, self._loop.begin_training)

@@ -211,15 +211,14 @@ def test_no_row_ends_a_training_even_if_warnings_are_errors(peer, capsys, count)
     assert "federation.private: " in told
 
 
-def test_it_learns_and_sends_no_hash_of_same(peer, monkeypatch):
+def test_it_learns_and_gives_the_hashes_of_same(peer, monkeypatch):
     for seed, module in enumerate(("jobs.training.member_data", "script.privacy.steps")):  # the count, and the steps
         monkeypatch.setattr(f"p2pfl.node.{module}.os", Mock(urandom=np.random.default_rng(seed).bytes))
     dataset = rows(900)
-    with pytest.warns(UserWarning, match="same= is not compared"):
-        federation = peer.script(dataset=dataset, same={"classes": [0, 1]})
+    federation = peer.script(dataset=dataset, same={"classes": [0, 1]})
     inputs, targets = dataset.tensors
     assert (federation.model(inputs).argmax(1) == targets).float().mean() > 0.9
-    assert not peer.link.hello.same
+    assert list(peer.link.hello.same) == ["classes"]
     assert federation.verdict == "bounded by noise"
     assert "treats each row by itself" in federation.verdict_reason
 

@@ -31,11 +31,6 @@ BOTH_PERSONS = "federation.private: with held_out=, give both persons= and held_
 ROWS_NOT_COUNTED = Mistake(
     "rows-not-counted", "some rows of held_out= are not in the metrics: {reason}", "", caller="federation.private"
 )
-SAME_STAYS_LOCAL = Mistake(
-    "same-not-compared",
-    "same= is not compared in a job with DP-SGD, because a hash can show a single row",
-    "write these values as constants into the script, whose code is compared",
-)
 EVALUATION_UNDONE = Mistake(
     "evaluation-undone",
     "evaluate= changes {name}, which the model or the loss can read, and DP-SGD undoes that",

@@ -10,7 +10,7 @@ from dataclasses import replace
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import LocalError
 from p2pfl.core.ids import Round
-from p2pfl.node.jobs.training.script.messages import Hello, Train, Unit
+from p2pfl.node.jobs.training.script.messages import Train, Unit
 
 NOT_PRIVATE = (
     "this job has DP-SGD; before the loop write private = federation.private(dataset, loss=...), and in each round "
@@ -52,11 +52,6 @@ class ScriptAccount:
         self._steps = charter.training.local_steps
         self._count: int | None = None
         self._pay: Callable[[Round], bool] | None = None
-
-    def admit(self, hello: Hello) -> Hello:
-        """Fix the unit, and return the hello without hashes of values, which may come from the data."""
-        self.unit = hello.unit
-        return replace(hello, same={})
 
     def open(self, count: int | None, pay: Callable[[Round], bool]) -> None:
         """Take the stored noisy count, and the function that records a round's steps if the budget allows them."""
