@@ -43,7 +43,7 @@ class OuterStep:
         self._weights.changed_after_step.update(progress.get("changed_after_step", ()))
 
     def expect(self, request: Train, key_of_name: Mapping[str, str]) -> None:
-        """Note that the model has just got the tensors of this request."""
+        """Note that the model has just got the tensors of this request. Only those in `key_of_name` will move."""
         self._due = (request, key_of_name) if request.has_start else None
         if not self.can_wait:  # as at the script's start, or if a new connection over ssh has repeated an answer
             self.add()
@@ -62,7 +62,7 @@ class OuterStep:
         are_exact = []
 
         def move(average: Mapping[str, RawTensor], start: Mapping[str, RawTensor]) -> None:
-            keys = {tied.get(key_of_name[name], key_of_name[name]): name for name in start}
+            keys = {tied.get(key_of_name[name], key_of_name[name]): name for name in start if name in key_of_name}
             names = {key: name for key, name in keys.items() if key not in moved}  # A tied tensor moves once.
             moved.update(names)
             by_key = ({key: tensors[name] for key, name in names.items()} for tensors in (average, start))

@@ -4,7 +4,7 @@ After the script's hello, requests and answers alternate on a `Link` until the p
 returns, so that the user's code trains. Messages have tensors by name, never by key.
 """
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
@@ -37,6 +37,7 @@ from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.loss_buffers import LossBuffers, unchanged
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.outer_step import OuterStep
 from p2pfl.script.own_statistics import OwnStatistics
@@ -111,6 +112,7 @@ class Session:
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
         self.evaluation = Evaluation(weights, evaluate, self._ranks)
+        self._loss_buffers = LossBuffers(weights)
         self._read_charter()
         self.watch = MistakeWatch(
             weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
@@ -119,7 +121,7 @@ class Session:
         self._statistics.follow(self.terms, self._key_of_name)
         self._replaced = ReplacedBuffers()
         if has_summed:
-            self._replaced.verify(self._read, link, self.terms)
+            self._replaced.verify(lambda names: self._read(self._shared(names)), link, self.terms)
         self.outer_step = OuterStep(link, weights, self.watch, self._ranks)
 
     @property
@@ -174,6 +176,7 @@ class Session:
         """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
         self.verify_is_private()
         self.has_started = True
+        self._loss_buffers.begin()
         self._rounds.close()
         self._rounds = self._all_rounds()
 
@@ -348,7 +351,8 @@ class Session:
                 self._begin_steps(request)
                 self._apply_moments(request)
                 with self.watch.round(request.round), self._statistics.round(request.round):
-                    self.outer_step.expect(request, self._key_of_name)
+                    moving = {name: self._key_of_name[name] for name in self._shared(self._key_of_name)}
+                    self.outer_step.expect(request, moving)
                     yield request.round
                     self.outer_step.add()
                 self._warn_if_window_is_ignored(request.round)
@@ -374,6 +378,7 @@ class Session:
             stored = self.weights.restore(bytes(request.kept))
             self.position.load_state_dict(stored)
             self.outer_step.restore(stored)
+            self._loss_buffers.restore(stored)
             self.batches.restore(self.position.batch_places or ())
             if self._moments is not None:
                 self._moments.restore(stored)
@@ -457,8 +462,13 @@ class Session:
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
-        self.weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
-        self.watch.note_constants(self._key_of_name[name] for name in tensors.keys() & self._constant_names)
+        names = self._shared(tensors)
+        self.weights.write({self._key_of_name[name]: tensors[name] for name in names})
+        self.watch.note_constants(self._key_of_name[name] for name in names if name in self._constant_names)
+
+    def _shared(self, names: Iterable[str]) -> list[str]:
+        """Return the names without those of a loss's buffers, which are neither loaded nor sent."""
+        return [name for name in names if self._key_of_name[name] not in self._loss_buffers.keys]
 
     def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
         keys = {name: self._key_of_name[name] for name in names}
@@ -473,8 +483,11 @@ class Session:
         # After the last round's answer, it would be too late to correct the script.
         self.watch.verify_constants(in_full=request.round == self.training.rounds - 1)
         names = [name for name in self._key_of_name if name not in self._constant_names]
-        tensors = self._read(names)
-        progress = self.position.state_dict() | self.outer_step.progress()
+        tensors = self._read(self._shared(names))
+        if self.is_first_rank and (of_loss := set(names) - tensors.keys()):
+            given = request.trained_from or self._link.initial_model()  # A baseline's request has no tensors.
+            tensors |= {name: unchanged(given[name]) for name in sorted(of_loss)}
+        progress = self.position.state_dict() | self.outer_step.progress() | self._loss_buffers.progress()
         if self._moments is None or not request.moment_names:
             return TrainAnswer(self.loss, tensors, self.weights.kept_state(progress), steps)
         kept = self.weights.kept_state(progress | self._moments.progress())
