@@ -362,14 +362,16 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
     """Run a trial for each combination, in a numbered folder. The folder above them can be proposed as a series."""
     import tomlkit
 
+    from p2pfl.core.terms.hints import HintTerms, TrialUpdate
     from p2pfl.core.terms.series import combinations, parameters_text
     from p2pfl.node.disk.store import link
-    from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
+    from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE, read_hints, write_hints
     from p2pfl.trial.folder import trial_folder
     from p2pfl.trial.report import series_lines
 
     results = {}
     remarks = []
+    updates: list[TrialUpdate] = []
     with trial_folder(wanted) as folder:
         for number, variant in enumerate(combinations(grid), start=1):
             name = f"{number}: {parameters_text(variant)}"
@@ -381,6 +383,7 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
             except RoundFailed as error:  # Divergence can crash a baseline, whose updates no peer refuses.
                 remarks.append(f"trial {name} failed: {error}")
             else:
+                updates += read_hints(last).updates or ()
                 remarks += [f"warning: trial {name}: {warning}" for warning in results[name].warnings]
         for line in ("", *series_lines(results), *remarks):
             say(line)
@@ -391,8 +394,9 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
         if "inputs" in job:
             link(last / job["inputs"], folder / job["inputs"])
         (folder / JOB_FILE).write_text(tomlkit.dumps(job), "utf-8")
+        write_hints(folder, HintTerms(names=read_hints(last).names, updates=tuple(updates)))
     say("")
-    _show_next(folder, settings)
+    _show_next(folder, settings, min((result.losing_sites for result in results.values()), key=len))
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
@@ -436,7 +440,7 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
             "results": [", ".join(str(folder / name) for name in files)],
         }
     )
-    _show_next(folder, settings)
+    _show_next(folder, settings, result.losing_sites)
 
 
 def _advice_lines(context: typer.Context, result: "Result") -> list[str]:
@@ -473,9 +477,12 @@ def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
             say(f"{'' if place else label:<12}{line}")
 
 
-def _show_next(folder: Path, settings: "TrialSettings") -> None:
+def _show_next(folder: Path, settings: "TrialSettings", losing_sites: Sequence[str]) -> None:
     from p2pfl.script.arguments import numbers_in
 
+    if losing_sites:
+        say(f"next: another trial, since training alone is clearly better at {', '.join(losing_sites)}")
+        return
     weighted = " --weighted MAX" if settings.weighted else ""
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
     if numbers := numbers_in(settings.arguments):

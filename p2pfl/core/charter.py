@@ -31,6 +31,7 @@ from p2pfl.core.terms import (
     TrainingTerms,
 )
 from p2pfl.core.terms.averaging import join_round
+from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.series import Parameters, SeriesTerms, checked_parameters
 from p2pfl.core.terms.shared import HELD_OUT_CELLS, HELD_OUT_METRICS
 from p2pfl.core.terms.task import check_file_name
@@ -59,6 +60,7 @@ class Charter(BaseCharter):
     shared: SharedTerms | None = None
     parameters: Parameters | None = None
     series: SeriesTerms | None = None
+    hints: HintTerms | None = None
 
     @field_validator("parameters", mode="before")
     @classmethod

@@ -45,6 +45,7 @@ _ONE_MODEL = "because all members need the same average of the whole model"
 _NO_GROUPS = "because a graph has no groups"
 _NO_NOISE = "because those totals have no noise"
 _EXACT_LOSSES = "because held-out losses have no noise"
+_FROM_ROWS = "because they come from rows, and have no noise"
 _MASKED_ONLY = "because it is a part of the secure sum"
 _SCRIPTS_ONLY = "because a task has no such values"
 _WHOLE_MODELS = "because a defense needs whole models"
@@ -57,6 +58,7 @@ _GIVE_SCALES = "set task.table.scaling to charter, and give means and deviations
 CONFLICTS = (
     Conflict(f.PARAMETERS, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove it, and change a task's settings with --set"),
     Conflict(f.INPUTS, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove it, and list the columns in task.table"),
+    Conflict(f.HINTS, f.NO_SCRIPT, _SCRIPTS_ONLY),
     Conflict(f.SHARING, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove them, or use `p2pfl study`"),
     Conflict(f.COHORTS, f.GRAPH, _NO_GROUPS),
     Conflict(f.COMBINED_GROUPS, f.GRAPH, _NO_GROUPS),
@@ -64,6 +66,7 @@ CONFLICTS = (
     Conflict(f.SUMMED_SCALES, f.GRAPH, "because it needs a round with all members in one sum"),
 
     Conflict(f.RECORD_DP, f.EXACT_SHARING, _NO_NOISE, step=_EVALUATE_LATER),
+    Conflict(f.RECORD_DP, f.HINTS, _FROM_ROWS),
     Conflict(f.RECORD_DP, f.PATIENCE, _EXACT_LOSSES),
     Conflict(f.RECORD_DP, f.NOT_FOR_RECORD_DP, "{traits.against_record_dp}"),
     Conflict(f.RECORD_DP, f.CONTRIBUTIONS, _NO_NOISE),
@@ -71,6 +74,7 @@ CONFLICTS = (
     Conflict(f.SCRIPT_DP, f.WINDOW, "because one row could change how long a script trains", Refused.TRAINING),
 
     Conflict(f.MEMBER_DP, f.SHARING, _NO_NOISE, step=_EVALUATE_LATER),
+    Conflict(f.MEMBER_DP, f.HINTS, _FROM_ROWS),
     Conflict(f.MEMBER_DP, f.PATIENCE, _EXACT_LOSSES),
     Conflict(f.MEMBER_DP, f.NOT_PRIVATE, "{traits.against_privacy}"),
     Conflict(f.MEMBER_DP, f.CONTRIBUTIONS, _NO_NOISE),

@@ -17,6 +17,7 @@ from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.script.code_digests import code_digests
 from p2pfl.script.digests import digests_of
 from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
+from p2pfl.script.hints.at_join import look_at_variables
 from p2pfl.script.job_parameters import from_launcher, verify_received
 from p2pfl.script.links.opening import folder_and_job
 from p2pfl.script.links.peer_link import KeepsNotes, Link
@@ -31,7 +32,7 @@ from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONC
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
-from p2pfl.script.sharing.statistics import Member, fitted_for, joining
+from p2pfl.script.sharing.statistics import Member, fitted_for, has_totals, joining
 from p2pfl.script.trial.link import open_trial_link
 
 if TYPE_CHECKING:
@@ -89,8 +90,8 @@ def join(
         same: what must be equal at all members, by name, such as the list of classes. Before its first round the peer
             compares hashes with the other members, and ends the script if its value is not that of most.
             They can test guesses against a hash, also under DP, so give only public values. A model of transformers or
-            PEFT adds its labels and its adapters' scaling. `{}` compares nothing, and turns off the warning about a
-            table that the script prepares without `p2pfl.fit`.
+            PEFT adds its labels and its adapters' scaling. `{}` compares nothing, not even names with the job's, and
+            lets the script keep a transformer that it has fitted without `p2pfl.fit`.
         compare_code: whether to compare hashes of the script and its local modules with the other members, and to
             warn if they differ.
         total_steps: the length of your loop, in epochs, batches or whatever `Joined.step` counts. The steps are divided
@@ -195,8 +196,9 @@ def open_session(
         renew = following_configuration(weights.model, pretrained, link.store_note)
         lifetime.contexts.callback(renew)
         lifetime.at_success.insert(0, renew)  # Scripts also set labels just before they save.
-    if same is None:
-        session.watch.look_at_inputs(fitted_for(member))
+    if session.is_first_rank:
+        charter, personal = session.terms.charter, session.personal_keys
+        look_at_variables(weights, charter, personal, same, fitted_for(member), has_totals=has_totals(member))
     return session
 
 

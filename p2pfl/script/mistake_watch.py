@@ -20,7 +20,6 @@ from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.far_statistics import FarStatistics
 from p2pfl.script.mistakes.forgotten_best import forgotten_best
-from p2pfl.script.mistakes.local_inputs import local_inputs
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
 from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
 from p2pfl.script.mistakes.read_ahead import ReadAheadWatch
@@ -33,7 +32,6 @@ from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_R
 from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
-from p2pfl.script.privacy.rules import warn_of_data
 from p2pfl.script.role import own_output, own_role
 from p2pfl.script.warning import Mistake, some, warn
 
@@ -139,13 +137,6 @@ class MistakeWatch:
             self._copies = CopyWatch(weights.model, weights.keep, is_private=terms.charter.is_private_script)
             if mistake := self._copies.at_join():
                 self._warn(mistake)
-
-    def look_at_inputs(self, fitted: Sequence[Any]) -> None:
-        """Warn if the script has prepared a table with anything but the `fitted` objects."""
-        charter = self._terms.charter
-        if self._is_first_rank and (mistake := local_inputs(self._weights, charter, fitted)):
-            tell = warn if charter.privacy is None else warn_of_data
-            tell(mistake)
 
     def look_for_best(self, restored: Sequence[Any], others: Iterable[Any]) -> None:
         """Warn if a restarted trainer has a best value outside the `restored` objects, as in one of the `others`."""

@@ -30,6 +30,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script.code_digests import script_name
 from p2pfl.script.end_report import EndReport
 from p2pfl.script.frameworks import as_given
+from p2pfl.script.hints.first_update import FirstUpdate
 from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.links.base_hashes import verify_base
 from p2pfl.script.links.peer_link import KeepsNotes, Link, Resumable
@@ -120,6 +121,7 @@ class Session:
         self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics, watch=self.watch)
         self._statistics.follow(self.terms, self._key_of_name)
         self._replaced = ReplacedBuffers()
+        self._first_update = FirstUpdate(link)
         if has_summed:
             self._replaced.verify(lambda names: self._read(self._shared(names)), link, self.terms)
         self.outer_step = OuterStep(link, weights, self.watch, self._ranks)
@@ -350,7 +352,11 @@ class Session:
                 self.evaluation.begin_round(request.round)
                 self._begin_steps(request)
                 self._apply_moments(request)
-                with self.watch.round(request.round), self._statistics.round(request.round):
+                with (
+                    self.watch.round(request.round),
+                    self._statistics.round(request.round),
+                    self._first_update.round(self.terms),
+                ):
                     moving = {name: self._key_of_name[name] for name in self._shared(self._key_of_name)}
                     self.outer_step.expect(request, moving)
                     yield request.round
@@ -360,6 +366,7 @@ class Session:
                 message.untrained = self._untrained()
                 message.validates = self.outer_step.can_wait
                 self.watch.note_trained(request, message)
+                self._first_update.check(self.terms, request, message)
                 self._replaced.note_trained(request, message)
                 self.evaluation.forget()
                 stage = f"after round {request.round + 1} of {self.training.rounds}"

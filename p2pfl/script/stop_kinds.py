@@ -20,6 +20,8 @@ ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "incomplete-keep",
     "input-far",
     "local-inputs",
+    "long-update",
+    "other-names",
     "place-lost",
 }
 

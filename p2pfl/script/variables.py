@@ -27,11 +27,13 @@ class Held(NamedTuple):
     Attributes:
         path: the variable and the attributes that lead to it. It has no keys of dicts, which may be data.
         is_item: whether it lies in a list or dict, and so has no name of its own.
+        is_alias: whether it is a variable whose object has come before.
     """
 
     path: tuple[str, ...]
     value: Any
     is_item: bool = False
+    is_alias: bool = False
 
     @property
     def name(self) -> str:
@@ -40,16 +42,21 @@ class Held(NamedTuple):
 
 def held_objects() -> Iterator[tuple[str, Any]]:
     """Yield the script's variables and then what they hold, each with the name of its variable."""
-    return ((each.path[0], each.value) for each in walk(scopes()))
+    return ((each.path[0], each.value) for each in walk(scopes()) if not each.is_alias)
 
 
 def walk(scopes: Iterable[Mapping[str, Any]]) -> Iterator[Held]:
-    """Yield these variables and then what they hold, each object once."""
-    waiting = deque((Held((str(name),), value), 0) for scope in scopes for name, value in list(scope.items()))
+    """Yield these variables and then what they hold. What has come before comes again only as a variable."""
+    variables = {(str(name), id(value)): value for scope in scopes for name, value in list(scope.items())}
+    waiting = deque((Held((name,), value), 0) for (name, _), value in variables.items())
     seen: set[int] = set()
     while waiting and len(seen) < _MAX_OBJECTS:
         held, depth = waiting.popleft()
-        if id(held.value) in seen or held.path[0].startswith("__"):
+        if held.path[0].startswith("__"):
+            continue
+        if id(held.value) in seen:
+            if depth == 0:
+                yield held._replace(is_alias=True)
             continue
         seen.add(id(held.value))
         yield held

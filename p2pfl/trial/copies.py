@@ -62,6 +62,13 @@ class MeanOutputs(NamedTuple):
     """Whether the loss is the squared error, or the plain cross-entropy of two classes."""
 
 
+class Update(NamedTuple):
+    """The L2 norm of a round's change in the shared parameters, and its steps; 0 if the framework does not tell."""
+
+    length: float = 0.0
+    steps: int = 0
+
+
 @dataclass
 class Record:
     """What a copy has reported: its `rounds` and optimizer `steps` so far, and the L2 norm of its largest update."""
@@ -82,6 +89,11 @@ class Record:
     rounds: int = 0
     steps: int = 0
     largest_update: float = 0.0
+    longest_update: Update = field(default_factory=Update)
+    warms_up: bool = False
+    """Whether its last round has ended with a higher learning rate than any before."""
+    names: dict[str, str] | None = None
+    """By variable, the digests of a federated copy's classes, vocabularies and columns, once it has joined."""
     has_changed_model: bool = False
     has_moments: bool = False
     """Whether a baseline trains with Adam, and the trial's terms would let it share the second moments."""
@@ -250,6 +262,11 @@ class Copy:
                 record.training_seconds.append(event["seconds"])
                 if math.isfinite(event["norm"]):
                     record.largest_update = max(record.largest_update, event["norm"])
+            case "updated":
+                record.longest_update = max(record.longest_update, Update(event["length"], event["steps"]))
+                record.warms_up = event["warms_up"]
+            case "named":
+                record.names = event["digests"]
             case "timed_evaluation":
                 record.evaluation_seconds.append(event["seconds"])
             case "round_steps":

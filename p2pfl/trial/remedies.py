@@ -1,4 +1,4 @@
-"""Names the likeliest remedies if a trial's federated model is clearly behind a baseline, or unsteady."""
+"""Names the likeliest remedies if a trial's federated model is clearly behind a baseline."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -58,9 +58,10 @@ def advice_for(
         change = without_outer_momentum(charter.training)
         return [Advice("These rounds are too short for an outer momentum. Leave it out:", {"changes": [change]})]
     if is_comparable and sites:
-        return _on_sites(charter, rows, sites, peers) or [*_fedavg(charter, rows, peers)]
-    remedies = _on_gap(charter, rows, peers) if is_comparable else []
-    return [*remedies, *_fedavg(charter, rows, peers)]
+        return _on_sites(charter, rows, sites, peers)
+    if not is_comparable or not _lagging_metric(rows, "centralized"):
+        return []
+    return [*_on_gap(charter, rows, peers), *_fedavg(charter, rows, peers)]
 
 
 def site_gains(charter: Charter, sites: Mapping[str, Comparison]) -> dict[str, Gain]:

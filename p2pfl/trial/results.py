@@ -89,6 +89,11 @@ class Result(Comparison):
             lines.append('To tell smaller differences from chance, let evaluate= also return "examples".')
         return lines
 
+    @property
+    def losing_sites(self) -> list[str]:
+        """The sites that clearly do better alone."""
+        return [site for site, gain in self.gains.items() if gain.outcome == "loses"]
+
     def stagnation(self) -> str:
         """Say so if no metric of the federated model has improved. Peers say that themselves, but only of `loss`."""
         initial = self.curves["federated"].get(0, {})

@@ -19,6 +19,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.settings import merged
+from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.terms.task import MAX_NAMES
 from p2pfl.core.trace import Event, SharedEvaluated
@@ -30,7 +31,7 @@ from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
 from p2pfl.node.disk.script_notes import Length, read_note
 from p2pfl.node.disk.start_file import add_constants, add_tied_names
 from p2pfl.node.disk.store import link, write_atomic
-from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE
+from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE, write_hints
 from p2pfl.node.jobs.training import drift, extrapolation
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.jobs.training.footprint import footprint_text, room_warnings
@@ -49,6 +50,7 @@ from p2pfl.trial.attendance import attendance_in
 from p2pfl.trial.copies import Copy, Record, ScriptFailed
 from p2pfl.trial.gossip import Gossip, distances_of
 from p2pfl.trial.gpus import memory_advice, visible_gpus, with_gpu
+from p2pfl.trial.hints import common_names, longest_update
 from p2pfl.trial.launcher import Launcher, describe
 from p2pfl.trial.pace import Pace
 from p2pfl.trial.peers import create_peers, launcher_of, preload_peers
@@ -379,10 +381,23 @@ class Trial:
         for copy in copies:
             copy.role.open("sum")
         self._wait_until(lambda: all("join" in copy.record.gates for copy in copies))
-        for copy in copies:
+        copies[0].role.open("join")  # The others compare their names with this one's.
+        self._wait_until(lambda: copies[0].record.names is not None)
+        self._write_hints()
+        for copy in copies[1:]:
             copy.role.open("join")
         self._wait_until(lambda: not self._running())
         self._poll_peers()  # for their last events
+        self._write_hints()
+
+    def _write_hints(self) -> None:
+        """Give the job's file the hints that are known so far. The federated copies read them there, too."""
+        if self._is_private:
+            return
+        by_site = bool(self._settings.sites)
+        measured = self._records("local-only" if by_site else "federated")
+        updates = longest_update(measured, self._settings.parameters, by_site=by_site)
+        write_hints(self._folder, HintTerms(names=common_names(self._records("federated")), updates=updates))
 
     def _start(self, mode: Mode, index: int, *, omits_noise: bool = False) -> Copy:
         """Start a copy, and return it when it has reached `p2pfl.join`, or waits for the others in `secure_sum`."""

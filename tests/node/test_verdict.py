@@ -26,6 +26,7 @@ from p2pfl.web.language import chinese, reword
 from tests.node.verdict_terms import BOUNDED, EXAMPLES, NOISY_SUMS, PLAIN, SAFE, SIXTEEN, WEIGHTED, outside
 
 HARMLESS = {
+    "hints": "names updates.length updates.steps updates.parameters",  # A job with DP has none.
     # The accountant covers them, and without noise the verdict is the worst one already.
     "privacy": "noise survivors",
     "privacy.examples": "noise clip rate",

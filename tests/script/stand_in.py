@@ -140,13 +140,14 @@ class ResumableStandIn(StandIn):
         self.tensors |= {name: 0.7 * each for name, each in self.tensors.items() if name not in self.constants}
 
 
-def _charter(local_steps=2, shared_metrics=None, topology="groups", **training):
+def _charter(local_steps=2, shared_metrics=None, topology="groups", hints=None, **training):
     return SimpleNamespace(
         training=TrainingTerms(local_steps=local_steps, **training),
         averaging=AveragingTerms().model_copy(update={"topology": topology}),
         task=SimpleNamespace(source="script"),
         exempts_statistics=False,
         parameters=None,
+        hints=hints,
         privacy=None,
         is_script=True,
         is_private_script=False,

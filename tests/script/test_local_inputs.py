@@ -1,7 +1,6 @@
-"""The warning for a script that prepares a table by itself."""
+"""A script that prepares a table by itself is stopped for a transformer of its own, and else warned."""
 
 import copy
-import re
 import warnings
 import weakref
 
@@ -23,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script import joined
+from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.variables import held_objects
 from tests.script.small_loop import own_folder  # noqa: F401 - a fixture
 from tests.script.stand_in import StandIn
@@ -67,15 +67,25 @@ def warnings_with(held, model, peer=None, **options):
         (lambda: make_pipeline(Normalizer(), SimpleImputer()).fit(numbers()), "SimpleImputer"),
         (lambda: make_column_transformer((make_pipeline(OneHotEncoder()), ["product"])).fit(loans()), "OneHotEncoder"),
         (lambda: DataLoader(Rows()), "StandardScaler"),
-        (lambda: pd.get_dummies(loans()), "DataFrame"),
-        (lambda: pd.get_dummies(loans()).assign(target=1, name=list("abcdefghijkl")), "DataFrame"),
-        (loans, "DataFrame"),
         (lambda: (pd.get_dummies(loans()), StandardScaler().fit(numbers())), "StandardScaler"),
     ],
 )
-def test_a_table_that_the_script_prepares_gets_one_warning(prepare, named):
+def test_a_transformer_of_the_scripts_own_stops_it(prepare, named):
+    with pytest.raises(ScriptStopped, match=rf"its own {named}, in the variable held.*p2pfl.fit.*--allow local-inputs"):
+        warnings_with(prepare(), nn.Sequential(nn.BatchNorm1d(5), nn.Linear(5, 9)))
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        loans,
+        lambda: pd.get_dummies(loans()),
+        lambda: pd.get_dummies(loans()).assign(target=1, name=list("abcdefghijkl")),
+    ],
+)
+def test_a_frame_that_no_digest_covers_gets_one_warning(prepare):
     (warning,) = warnings_with(prepare(), nn.Sequential(nn.BatchNorm1d(5), nn.Linear(5, 9)))
-    assert all(word in warning for word in (named, " held", "p2pfl.fit(", "same={}"))
+    assert all(word in warning for word in ("DataFrame held", "p2pfl.fit(", "same={}"))
 
 
 @pytest.mark.parametrize(
@@ -108,29 +118,67 @@ def test_other_scripts_get_none(prepare, model):
         lambda: CountVectorizer().fit(["one two three"]),
     ],
 )
-def test_features_that_the_script_has_chosen_from_its_rows_get_a_warning(prepare):
-    (warning,) = warnings_with(prepare(), nn.Linear(3, 1))
-    assert "one written list of features" in warning
+def test_features_that_the_script_has_chosen_from_its_rows_stop_it(prepare):
+    with pytest.raises(ScriptStopped, match="one written list of features"):
+        warnings_with(prepare(), nn.Linear(3, 1))
 
 
-@pytest.mark.parametrize("same", [{}, {"columns": ["income"]}])
-def test_same_turns_the_warning_off(same):
-    assert warnings_with(StandardScaler().fit(numbers()), nn.Linear(3, 1), same=same) == []
+def encoded_product():
+    return make_column_transformer((OneHotEncoder(), ["product"])).fit(loans())
 
 
 @pytest.mark.parametrize(
-    ("prepare", "named"),
+    ("prepare", "same_of"),
     [
-        (lambda pooled: [copy.deepcopy(pooled), pd.DataFrame(numbers())], []),
-        (lambda _: LabelEncoder().fit(["yes"]), ["LabelEncoder"]),
-        (lambda _: VarianceThreshold().fit(numbers()), ["VarianceThreshold"]),
+        (lambda: StandardScaler().fit(numbers()), lambda _: {}),
+        (lambda: StandardScaler().fit(numbers() / 7), lambda fitted: {"mean": torch.tensor(fitted.mean_).float()}),
+        (lambda: LabelEncoder().fit(["no", "yes"]), lambda fitted: {"labels": {"ill": list(fitted.classes_)}}),
+        (encoded_product, lambda fitted: {"columns": fitted.get_feature_names_out()}),
+        (lambda: CountVectorizer().fit(["one two three"]), lambda fitted: {"words": fitted.vocabulary_}),
+        (lambda: CountVectorizer().fit(["one two three"]), lambda fitted: {"words": fitted.get_feature_names_out()}),
     ],
 )
-def test_after_fit_only_what_has_stayed_local_gets_a_warning(monkeypatch, prepare, named):
-    pooled = make_pipeline(SimpleImputer(), StandardScaler()).fit(numbers())
-    monkeypatch.setattr(joined, "fitted_for", lambda _: [pooled])
-    assert re.findall(r"its own (\w+)", "".join(warnings_with(prepare(pooled), nn.Linear(3, 1)))) == named
-    assert len(warnings_with(prepare(pooled), nn.Linear(3, 1))) == len(named)
+def test_same_excuses_a_transformer_if_it_is_empty_or_has_its_values(prepare, same_of):
+    fitted = prepare()
+    assert warnings_with(None, nn.Linear(3, 1), same=same_of(fitted)) == []
+
+
+def test_other_values_in_same_do_not():
+    scaler = StandardScaler().fit(loans()[["income", "debt"]])
+    with pytest.raises(ScriptStopped, match="StandardScaler"):
+        warnings_with(scaler, nn.Linear(2, 1), same={"columns": ["income", "debt"], "rows": 12})
+
+
+def test_beside_a_secure_sum_it_may_hold_the_totals_and_only_warns(monkeypatch):
+    monkeypatch.setattr(joined, "has_totals", lambda _: True)
+    (warning,) = warnings_with(StandardScaler().fit(numbers()), nn.Linear(3, 1))
+    assert "its own StandardScaler" in warning
+
+
+@pytest.fixture
+def pooled(monkeypatch):
+    fitted = make_pipeline(SimpleImputer(), StandardScaler()).fit(numbers())
+    monkeypatch.setattr(joined, "fitted_for", lambda _: [fitted, ["no", "yes"]])
+    return fitted
+
+
+def test_what_holds_the_results_of_fit_or_union_may_stay(pooled):
+    held = [copy.deepcopy(pooled), pd.DataFrame(numbers()), LabelEncoder().fit(["no", "yes"])]
+    assert warnings_with(held, nn.Linear(3, 1)) == []
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        lambda: LabelEncoder().fit(["maybe"]),
+        lambda: VarianceThreshold().fit(numbers()),
+        lambda: StandardScaler().fit(numbers() / 7),
+    ],
+)
+def test_beside_fit_a_local_transformer_still_stops(pooled, prepare):
+    local = prepare()
+    with pytest.raises(ScriptStopped, match=f"its own {type(local).__name__}"):
+        warnings_with(local, nn.Linear(3, 1))
 
 
 def test_a_model_of_arrays_has_its_inputs_first():
@@ -142,6 +190,12 @@ def test_a_model_of_arrays_has_its_inputs_first():
 def test_another_shape_is_blamed_on_a_missing_category():
     with pytest.raises(InvalidConfig, match=r"\[1, 4\], the charter's \[1, 5\].* category .* missing .*p2pfl.fit"):
         warnings_with(None, nn.Linear(4, 1), StandIn(nn.Linear(5, 1), 1))
+
+
+def test_a_table_of_users_with_another_shape_is_advised_to_stay_personal():
+    own, agreed = (nn.ModuleDict({"user": nn.Embedding(rows, 2)}) for rows in (90, 80))
+    with pytest.raises(InvalidConfig, match=r'user.weight has 90 rows here, and 80 in the job.*personal=\["user"\]'):
+        warnings_with(None, own, StandIn(agreed, 1))
 
 
 def test_a_table_that_the_script_deletes_later_is_freed():

@@ -74,9 +74,10 @@ def short(rounds, *changes):
         (rows(), EPOCHS | {"training": {"window": 5.0}}, [MOMENTUM, {}]),
         (rows(), {"record": {"trainer_epochs": 3, "epoch_steps": 53}}, [short(30), MOMENTUM]),
         (rows(before=0.8), SPECTRAL, [FEDAVG]),
-        (SWINGS, SPECTRAL, [FEDAVG]),
+        (SWINGS, SPECTRAL, []),
         (SWINGS, {}, []),
-        (rows(last=0.89), SPECTRAL | {"record": {"embedding_share": 0.99}}, [FEDAVG]),
+        (rows(last=0.89), SPECTRAL | {"record": {"embedding_share": 0.99}}, []),
+        (rows(before=0.65), SPECTRAL | {"record": {"embedding_share": 0.99}}, [BETA, FEDAVG]),
         (rows(last=0.89), SPECTRAL, []),
         (
             rows(),

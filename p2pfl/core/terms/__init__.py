@@ -6,6 +6,7 @@
     privacy.py     noise for differential privacy
     shared.py      the statistics and metrics that are summed exactly
     series.py      a script's parameters, and the job's place in a series
+    hints.py       what a trial has seen of a script: digests of its names, and its longest update
     network.py     encryption and deadlines
 
 Each TOML table is a class, which checks what it can check alone. `p2pfl.core.conflicts` has the pairs that are

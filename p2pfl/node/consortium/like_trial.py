@@ -10,6 +10,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
+from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.series import combinations
 from p2pfl.core.terms.training import without_monitor
 from p2pfl.core.text import printable
@@ -88,7 +89,8 @@ def settings_like(
     if isinstance(changes.get("averaging"), Mapping) and changes["averaging"].get("topology", "edges") != "edges":
         values = merged(values, {"averaging": {"edges": []}})
     tried_parameters = combinations(values.get("parameters", {}))
-    values = merged(values, changes)
+    tried_training = validate(TrainingTerms, values.get("training", {}), str(path))
+    values = _with_tried_updates(merged(values, changes), trial, tried_training, tell)
     if not (trial / CHARTER_FILE).exists():  # The job's file and the weights were copied alone.
         return values
     tried = load_charter(trial / CHARTER_FILE)
@@ -152,13 +154,7 @@ def _with_clip_norm(
                 "raise it if members have more data."
             )
         return values
-    changed = changes_of_updates(tried.training, training)
-    if training.rounds > tried.training.rounds:
-        changed.append("training.rounds")
-    if values.get("privacy") or values.get("epsilon") not in (None, "none"):  # A trial with noise has its own bound.
-        changed.append("privacy")
-    if Path(str(values["start"])).resolve() != (trial / START_FILE).resolve():
-        changed.append("start")
+    changed = _changes_since(trial, tried.training, values)
     if has_other_parameters:
         changed.append("--param")
     if changed:
@@ -169,6 +165,37 @@ def _with_clip_norm(
         return values
     tell(f"training.clip_norm is {clip_norm:g}, from the trial's largest update; --set training.clip_norm=0 for none")
     return merged(values, {"training": {"clip_norm": clip_norm}})
+
+
+def _with_tried_updates(
+    values: dict[str, Any], trial: Path, tried: TrainingTerms, tell: Callable[[str], None]
+) -> dict[str, Any]:
+    """Keep the longest updates of the trials with the job's parameters, unless honest ones may now be longer."""
+    if not (updates := _table(values, "hints").get("updates")):
+        return values
+    hints = validate(HintTerms, {"updates": updates}, "the job: hints")
+    changed = _changes_since(trial, tried, values)
+    wanted = [hints.update_for(each) for each in combinations(values.get("parameters", {}))]
+    if changed or None in wanted:
+        tell(
+            f"the length of the trial's updates is left out where {(changed or ['--param'])[0]} differs, so nothing "
+            "stops a member's far longer update; for that, run a trial with the job's settings"
+        )
+    kept = [] if changed else [each.model_dump(exclude_none=True) for each in wanted if each is not None]
+    return merged(values, {"hints": {"updates": kept}})
+
+
+def _changes_since(trial: Path, tried: TrainingTerms, values: Mapping[str, Any]) -> list[str]:
+    """Return the settings by which honest updates of the job may be longer than the trial's."""
+    training = validate(TrainingTerms, values.get("training", {}), "the job: training")
+    changed = changes_of_updates(tried, training)
+    if training.rounds > tried.rounds:
+        changed.append("training.rounds")
+    if values.get("privacy") or values.get("epsilon") not in (None, "none"):  # A trial with noise has its own bound.
+        changed.append("privacy")
+    if Path(str(values["start"])).resolve() != (trial / START_FILE).resolve():
+        changed.append("start")
+    return changed
 
 
 def _result_of(trial: Path) -> dict[str, Any]:

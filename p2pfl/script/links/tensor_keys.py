@@ -6,12 +6,13 @@ from collections.abc import Collection, Mapping
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.tensor_names import bare, is_within, running_statistics
+from p2pfl.script.hints.sizes import sizes_of, table_remedy
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.model.weights import Weights
 
 _SIZE_FROM_DATA = (
     "If the script takes this size from its data, a likely cause is a category or class that is missing at one member; "
-    "p2pfl.fit gives all members the same"
+    "p2pfl.fit or p2pfl.union gives all members the same"
 )
 
 
@@ -39,8 +40,7 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
         name = names.get(key)  # None for a further key of a tied tensor
         if name is not None and list(shape) != charter_shapes[name]:
             if not charter.is_script or not is_personal(charter, name):
-                how = f"has {key} of shape {list(shape)}, the charter's {charter_shapes[name]}"
-                raise InvalidConfig(f"{_differs(terms, how)}. {_SIZE_FROM_DATA}")
+                raise _other_shape(weights, terms, key, name)
             other_shapes.append(name)
     if unmatched_names:
         name = unmatched_names[0]
@@ -48,6 +48,16 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
     if charter.exempts_statistics and (charter.training.clip_norm or charter.averaging.bounds == "measured"):
         _verify_buffers(weights, terms, keys)
     return keys, other_shapes
+
+
+def _other_shape(weights: Weights, terms: Terms, key: str, name: str) -> InvalidConfig:
+    own, agreed = list(weights.shapes()[key]), terms.shapes[name]
+    for table in sizes_of(weights).tables:
+        if own[1:] == agreed[1:] and f".{bare(key).removesuffix('.weight')}".endswith(f".{table.name}"):
+            remedy = table_remedy(table._replace(name=name.removesuffix(".weight")))
+            return InvalidConfig(f"{key} has {own[0]} rows here, and {agreed[0]} in the job; {remedy}")
+    how = f"has {key} of shape {own}, the charter's {agreed}"
+    return InvalidConfig(f"{_differs(terms, how)}. {_SIZE_FROM_DATA}")
 
 
 def _verify_buffers(weights: Weights, terms: Terms, keys: Mapping[str, str]) -> None:

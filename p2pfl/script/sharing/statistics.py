@@ -37,6 +37,7 @@ class _Summed:
 
 
 _sums: dict[Member, _Summed] = {}
+_with_numbers: set[Member] = set()
 _joined: set[Member] = set()
 _fitted: dict[Member, list[Any]] = {}
 _listings: dict[Member, tuple[str | None, Listing]] = {}
@@ -114,6 +115,8 @@ def _pooled(values: Mapping[str, Any], folder: str | Path | None, job: str | Non
     if member is None:
         folder, job = folder_and_job(folder, job, caller)
         member = folder.resolve()
+    if numbers:
+        _with_numbers.add(member)
     if not fittings:
         plain: dict[str, Any] = in_form_of(values, _summed_once(member, job, own))
         return plain
@@ -169,6 +172,11 @@ def _summed_once(member: Member, job: str | None, own: Values) -> Values:
 def fitted_for(member: Member) -> list[Any]:
     """Return the transformers that `fit` or `secure_sum` has returned to the script."""
     return _fitted.get(member, [])
+
+
+def has_totals(member: Member) -> bool:
+    """Return whether `secure_sum` has returned numbers to the script, and not only transformers."""
+    return member in _with_numbers
 
 
 @contextmanager

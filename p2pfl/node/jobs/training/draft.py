@@ -61,6 +61,7 @@ from p2pfl.node.jobs.training.draft_base import proposed_start
 from p2pfl.node.jobs.training.draft_shared import has_no_rounds, with_earlier_totals, with_sharing
 from p2pfl.node.jobs.training.extrapolation import with_named_form
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
+from p2pfl.node.jobs.training.job_hints import with_hints
 from p2pfl.node.jobs.training.job_inputs import proposed_inputs, tell_inputs
 from p2pfl.tables.columns import matched_names
 from p2pfl.tables.draft import BATCH, with_scales
@@ -136,6 +137,7 @@ def finished_draft(
     tell_inputs(draft, request)
     before = None if earlier is None else earlier.charter
     draft = with_default_algorithm(draft, request, given, before)
+    draft = with_hints(draft, request, given, before)
     if "settle_rounds" not in (given.averaging or {}):
         draft = without_fallback(draft)
     return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
@@ -232,7 +234,7 @@ def _with_given_model(request: Request, draft: Charter, model: Values) -> Charte
 
 def continued_training(request: Request, earlier: Job[Charter], given: JobFile) -> Charter:
     """Return an earlier job's terms with other settings, and with its last average as the initial model."""
-    changeable = {"name", "epsilon", "weighted", "topology", "share_metrics", "security", "version", *SECTIONS}
+    changeable = {"name", "epsilon", "weighted", "topology", "share_metrics", "hints", "security", "version", *SECTIONS}
     if fixed := sorted(given.model_fields_set - changeable):
         raise InvalidConfig(f"the job: {fixed[0]} does not apply with --continue, which keeps the task and the model")
     before = earlier.charter
@@ -270,7 +272,7 @@ def changed_terms(before: Charter, given: JobFile, tell: Callable[[str], None]) 
             "the job: epsilon does not apply, because the earlier model is scaled by sums that had no noise; remove "
             "it, or propose a new job without --continue or --like"
         )
-    before = undecided(before, given)
+    before = undecided(before, given).model_copy(update={"hints": None})  # `with_hints` decides which of them stay.
     is_evaluation = before.is_evaluation or (before.is_script and has_no_rounds(given.sections()))
     epsilon = None if is_evaluation else given.epsilon  # `with_sharing` drafts an evaluation's noise.
     values = before.model_dump(exclude_none=True) if epsilon is None else with_epsilon(before, epsilon)

@@ -49,7 +49,7 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
 
 def _verify_changeable(given: JobFile, before: Charter) -> None:
     """Raise `InvalidConfig` if the proposer has given a setting that `--like` cannot change."""
-    refused = given.model_fields_set - {"epsilon", "weighted", "topology", "share_metrics", "task", *SECTIONS}
+    refused = given.model_fields_set - {"epsilon", "weighted", "topology", "share_metrics", "hints", "task", *SECTIONS}
     refused |= {f"task.{key}" for key in given.task.model_fields_set - {"table"}}
     # Another table needs another initial model, which can only be made if the earlier one came from a seed.
     if given.task.table is not None and before.model.seed is None:

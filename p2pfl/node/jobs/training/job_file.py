@@ -1,7 +1,7 @@
 """The settings that a member gives when it proposes a training, in a TOML file or as options, and their checks."""
 
 import os
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, PlainValidator
 
@@ -42,6 +42,7 @@ class JobFile(Settings):
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
         inputs: for scripts with `p2pfl.fit`, the list of inputs that a trial has written.
         constant: for scripts, the buffers that training does not change, as a trial has found them.
+        hints: for scripts, the keys of `HintTerms`, as a trial has found them. False leaves out one key, or all.
         trains_with_sgd: for scripts, whether a trial has seen no other optimizer. A graph then corrects drift.
         extrapolates: for scripts, whether the default algorithm is `spectral`. It is not for a trial before 0.9.0.
         base_by_hash: for scripts, whether frozen tensors of over 1 MiB are named by their hashes instead of being sent.
@@ -63,6 +64,7 @@ class JobFile(Settings):
     start: str | None = None
     inputs: str | None = None
     constant: Annotated[tuple[str, ...], Field(strict=False)] | None = None
+    hints: Literal[False] | dict[str, Any] | None = None
     trains_with_sgd: bool = False
     extrapolates: bool = True
     base_by_hash: bool = False

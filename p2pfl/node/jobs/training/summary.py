@@ -15,6 +15,7 @@ from p2pfl.node.disk.charter_file import code_files
 from p2pfl.node.jobs.kind import Fact, Job, Summary
 from p2pfl.node.jobs.training.contributions.terms import contribution_facts
 from p2pfl.node.jobs.training.footprint import footprint_text
+from p2pfl.node.jobs.training.job_hints import hint_facts
 from p2pfl.node.jobs.training.job_inputs import input_facts
 from p2pfl.node.jobs.training.star_price import star_price
 from p2pfl.node.jobs.training.summary_shared import monitor_facts, shared_facts
@@ -47,6 +48,7 @@ def training_facts(job: Job[Charter]) -> Iterator[Fact]:
         yield from _disclosures(job)
     yield from shared_facts(charter)
     yield from input_facts(job)
+    yield from hint_facts(charter)
     yield from _code(job)
     yield from _parameters(charter)
     yield Fact("members", "who takes part", job.who())

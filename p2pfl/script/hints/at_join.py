@@ -1,0 +1,90 @@
+"""Looks at a script's variables when it joins: for transformers of its own, and for names that are not the job's."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.script.hints.columns import has_numbers_for, input_frames
+from p2pfl.script.hints.names import digests_for_job, names_in
+from p2pfl.script.hints.same_names import other_names
+from p2pfl.script.hints.sizes import Sizes, sizes_of
+from p2pfl.script.hints.source import hints_for
+from p2pfl.script.mistakes.local_inputs import ADVICE_UNDER_DP, OWN_TABLE, own_transformer
+from p2pfl.script.model.weights import Weights
+from p2pfl.script.privacy.rules import warn_of_data
+from p2pfl.script.role import own_role
+from p2pfl.script.stops import stop
+from p2pfl.script.variables import Held, scopes, walk
+from p2pfl.script.warning import Mistake, warn
+
+
+def look_at_variables(
+    weights: Weights,
+    charter: Charter,
+    personal: Collection[str],
+    same: Mapping[str, Any] | None,
+    pooled: Sequence[Any],
+    *,
+    has_totals: bool,
+) -> None:
+    """Check the script that has called `join`. With `same={}` it has declared that nothing is to be compared.
+
+    Args:
+        weights: its model.
+        charter: the job's.
+        personal: the keys of the tensors that are not averaged.
+        same: that argument of `join`.
+        pooled: what `p2pfl.fit` and `p2pfl.union` have returned.
+        has_totals: whether it has summed numbers, which a transformer of its own may hold.
+
+    Raises:
+        ScriptStopped: it has a transformer of its own, or other names than the job.
+    """
+    if same is not None and not same:
+        _report({})
+        return
+    held = list(walk(scopes()))
+    sizes = sizes_of(weights, personal)
+    if mistake := own_transformer(held, sizes, pooled, same):
+        tell = warn if has_totals else stop
+        tell(_advised_for(charter, mistake))
+    compared = _compare_names(held, sizes, charter, pooled)
+    if mistake or same or pooled or _is_baseline():
+        return
+    width = sizes.first.size
+    frames = input_frames(held, width)
+    if frames and not any(f"{each.name}.columns" in compared and has_numbers_for(each.value, width) for each in frames):
+        tell = warn if charter.privacy is None else warn_of_data
+        tell(_advised_for(charter, OWN_TABLE.format(name=frames[0].path[0])))
+
+
+def _compare_names(held: Sequence[Held], sizes: Sizes, charter: Charter, pooled: Sequence[Any]) -> Collection[str]:
+    """Return the variables that members compare. A trial's copy also reports its digests."""
+    role = own_role()
+    digests = hints_for(charter).names or {}
+    if charter.privacy is not None or _is_baseline() or (role is None and not digests):
+        _report({})
+        return ()
+    found = names_in(held, sizes, pooled, wanted=digests)
+    if mistake := other_names(found, digests, is_trial=role is not None):
+        stop(mistake)
+    if role is None:
+        return digests
+    digests = digests_for_job(found) if role.index == 0 else {names.variable: names.digest for names in found}
+    _report(digests)
+    return digests
+
+
+def _report(digests: Mapping[str, str]) -> None:
+    """Tell a trial the digests. It waits for those of its first federated copy, even if there are none."""
+    if (role := own_role()) is not None:
+        role.tell("named", digests=digests)
+
+
+def _is_baseline() -> bool:
+    return (role := own_role()) is not None and role.mode != "federated"
+
+
+def _advised_for(charter: Charter, mistake: Mistake) -> Mistake:
+    return mistake if charter.privacy is None else replace(mistake, advice=ADVICE_UNDER_DP)
