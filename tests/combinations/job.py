@@ -77,7 +77,6 @@ class Job(Living):
         if "split" in self.row:
             self._close_ports({})  # The firewall has to see each connection begin.
         self.start()
-        self.until(lambda: len(self[PROPOSER].peer.releases) == self.row.sites - 1, "the releases are known")
         proposed = self.p2pfl(*proposal)
         assert proposed.code == 0, proposed.error
         (self.proposed,) = self[PROPOSER].jobs()

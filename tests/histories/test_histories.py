@@ -27,7 +27,6 @@ def sites(python, p2pfl, monkeypatch):
         sites.start()
         for name in MEMBERS:
             sites.follow(name)
-        sites.until(lambda: all(len(sites[name].peer.releases) == 3 for name in MEMBERS), "the releases are known")
         yield sites
 
 

@@ -236,7 +236,6 @@ def test_the_manuals_recipe_for_trl(tmp_path, monkeypatch):
     subprocess.run([*run, "--run", tmp_path / "trial", "--peers=3", "--rounds=2"], cwd=homes["bank-a"], check=True)
     with Living(homes) as living, ExitStack() as cleanup:
         proposer = living.start()["bank-a"]
-        living.until(lambda: len(proposer.peer.releases) == 2, "the releases are known")
         output("propose", os.fspath(homes["bank-a"]), "--like", os.fspath(tmp_path / "trial"), "--base-by-hash")
         (job,) = proposer.jobs()
         for name in ("bank-b", "bank-c"):

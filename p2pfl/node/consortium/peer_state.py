@@ -17,7 +17,7 @@ class PeerState(Settings):
     """The content of `STATE_FILE`.
 
     Attributes:
-        is_serving: whether `p2pfl serve` runs. If not, only `received`, `contacts` and `releases` are known.
+        is_serving: whether `p2pfl serve` runs. If not, only `received` and `contacts` are known.
         linked: the members to which this peer is connected.
         indirect: the members to which only others are connected, as these say. Forwarded ones are in `linked`.
         without_jobs: connected members whose programs keep no ledger, and so cannot take part in jobs.
@@ -27,7 +27,7 @@ class PeerState(Settings):
         turned_away_by: the members that answer, but refuse this peer's connection.
         unlisted_by: those of them that say that this peer is no member.
         contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
-        releases: the release of p2pfl that each other member has last named. It is untrusted text.
+        releases: the release of p2pfl that each linked member has named. It is untrusted text.
         transfers: by job, the files that are on their way.
     """
 
@@ -46,7 +46,7 @@ class PeerState(Settings):
 
     def lasting(self) -> "PeerState":
         """Return what stays true after the peer has ended."""
-        return PeerState(received=self.received, contacts=self.contacts, releases=self.releases)
+        return PeerState(received=self.received, contacts=self.contacts)
 
     def removal_warning(self) -> str:
         """Return what the others say, if all who answer refuse this member; else an empty text."""

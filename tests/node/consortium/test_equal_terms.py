@@ -8,7 +8,7 @@ import pytest
 import p2pfl
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.charter.new_charter import draft_charter
-from p2pfl.node.consortium.peer_state import STATE_FILE
+from p2pfl.node.consortium import peer_state
 from tests.node.consortium.proposing import propose
 
 SCRIPT = {"task": "script", "training": {"share_moments": True}, "averaging": {"bits": 16}, "parameters": {"lr": 0.1}}
@@ -19,14 +19,15 @@ SCRIPT = {"task": "script", "training": {"share_moments": True}, "averaging": {"
     [SCRIPT, {"task": "script", "epsilon": 3}, {"target": "default"}, {"kind": "describe", "columns": ["income"]}],
     ids=["script", "private script", "table", "study"],
 )
-def test_the_terms_are_equal_whatever_the_members_claim(banks, tmp_path, values):
+def test_the_terms_are_equal_whatever_the_members_claim(banks, tmp_path, monkeypatch, values):
     if values.get("task") == "script":
         p2pfl.save_model({"w": np.ones((64, 64), np.float32)}, tmp_path / "start.safetensors")
         values = values | {"start": str(tmp_path / "start.safetensors")}
     unclaimed = propose(banks, **values)[1].terms()
+    monkeypatch.setattr(peer_state, "is_held", lambda *_: True)  # Claims count only while the peer serves.
     for release in ("0.2.0", "0.9.0", "99", "no version"):
         state = {"releases": {"bank-b": release}, "contacts": {"bank-b": "", "bank-c": ""}}
-        (banks["bank-a"].file.folder / STATE_FILE).write_text(json.dumps(state))
+        (banks["bank-a"].file.folder / peer_state.STATE_FILE).write_text(json.dumps(state))
         job, charter, _ = propose(banks, **values)
         job.withdraw()
         assert charter.terms() | {"name": ""} == unclaimed | {"name": ""}
