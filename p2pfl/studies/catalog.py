@@ -8,7 +8,6 @@ summary tells those who approve it.
 """
 
 import math
-from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_serializer, field_validator, model_validator
@@ -55,15 +54,6 @@ def study_of(values: Any) -> Study:
     return STUDIES[values["kind"]](**{str(key): value for key, value in values.items() if key != "kind"})
 
 
-def fits_release_0_2(study: Study, columns: Mapping[str, ColumnTerms]) -> bool:
-    """Return whether release 0.2 computes the same sums for a study, so that members who still run it may take part.
-
-    It does not for a study with a filter (`where`), which now has further sums that count the members.
-    """
-    has_new_terms = study.complete or study.propensity or study.epsilon
-    return not study.where and not has_new_terms and study.has_sums_of_0_2(columns)
-
-
 class StudyCharter(BaseCharter):
     """A study among members.
 
@@ -74,9 +64,8 @@ class StudyCharter(BaseCharter):
         derived: the expression of each column that the proposer computes from other columns. The other members do not
             run these, but only compare them with their own.
         propensity_columns: those that the study's propensity model reads, beside `columns`.
-        needs_p2pfl_0_3: set if release 0.2 would compute other sums. That release refuses a key that it does not know,
-            and prints its name.
-        engine: the version of the protocol on shares, for a study that runs on them. Release 0.2 refuses this key too.
+        needs_p2pfl_0_3: set in each new proposal, since release 0.10.0 refuses most studies without it.
+        engine: the version of the protocol on shares, for a study that runs on them.
         rho: what a study with `epsilon` costs one person, in zCDP. The noise and the charge follow from this number, so
             they are the same on every processor.
     """
@@ -89,10 +78,6 @@ class StudyCharter(BaseCharter):
     needs_p2pfl_0_3: Literal[True] | None = None
     engine: Literal[1] | None = None
     rho: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
-
-    def is_outdated(self) -> bool:
-        """Return whether the terms ask for the sums of release 0.2, and this release would compute others."""
-        return not self.needs_p2pfl_0_3 and not fits_release_0_2(self.study, self.columns)
 
     def lacks_engine(self) -> bool:
         """Return whether release 0.2 has proposed a study that ran on sums then, and runs on shares now."""

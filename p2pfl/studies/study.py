@@ -22,7 +22,6 @@ from pydantic import Field, ValidationError, model_validator
 from p2pfl.core.config import MAX_COLLUDERS
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
 from p2pfl.mpc.study import MAX_MEMBERS, StudyMember, Sums
 from p2pfl.studies.answer import Answer
@@ -160,14 +159,6 @@ class Study(Settings):
     def detail(self) -> str:
         """Describe the small cells that the study shows; return an empty text if it hides them all, as most do."""
         return ""
-
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
-        """Return whether release 0.2 has the same sums and answer for these terms, so that its members may take part.
-
-        Args:
-            columns: as proposed. Approvers may add further levels.
-        """
-        return False
 
     def expressions(self) -> tuple[str, ...]:
         """Return the texts that select or divide rows. A policy approves the study only if it lists each of them."""

@@ -7,7 +7,6 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.verdict import Verdict
 from p2pfl.studies import HIDDEN, Balance, Cox, Describe, InformationValue, NoAnswer, Regression, Scorecard, Survival
 from p2pfl.studies.verdict import judge_study
@@ -263,13 +262,6 @@ def test_a_cox_model_needs_three_members_with_events():
         answer_of(study, parts)
     assert "newton" not in dict(totals_of(study, parts))
     assert answer_of(study.changed(open_sums=True), parts)["fit"]["rows"] == [300]
-
-
-def test_only_a_cox_model_that_does_not_count_members_has_the_sums_of_release_0_2():
-    study = Cox("x + died ~ y")
-    columns = {"y": ColumnTerms(kind="number", low=-5.0, high=5.0)}
-    assert not study.has_sums_of_0_2(columns)
-    assert study.changed(open_sums=True).has_sums_of_0_2(columns)
 
 
 def test_the_log_rank_test_is_hidden_unless_three_members_have_events():

@@ -31,17 +31,11 @@ def test_the_six_lines_say_what_the_study_reveals_and_when_its_rules_hold(banks)
     assert "guarantees no privacy" in summary.noise
 
 
-def test_a_study_with_corrected_sums_says_so_and_is_refused_from_release_0_2(banks):
-    plain, _ = proposed(banks, studies.Regression("debt ~ age + region"))
-    assert "needs_p2pfl_0_3" not in plain.charter.terms()
-    for study in (studies.Describe(columns=["age"]), studies.Regression("debt ~ age", where="age > 30")):
-        job, _ = proposed(banks, study)
-        terms = job.charter.terms()
-        assert terms.pop("needs_p2pfl_0_3")
-        old = replace(job, charter=KIND.charter(terms, "bank-a", {}))
-        for check in (KIND.check_terms, KIND.check, KIND.verify_members):
-            with pytest.raises(InvalidConfig, match=r"bank-a proposed this study with p2pfl 0\.2.*must upgrade"):
-                check(old)
+def test_a_study_is_taken_with_the_key_that_the_last_release_asks_for_and_without_it(banks):
+    job, _ = proposed(banks, studies.Regression("debt ~ age + region"))
+    terms = job.charter.terms()
+    assert terms.pop("needs_p2pfl_0_3")
+    KIND.check_terms(replace(job, charter=KIND.charter(terms, "bank-a", {})))  # as 0.10.0 proposes it
 
 
 def test_a_member_without_rows_in_the_subgroup_can_approve(banks):

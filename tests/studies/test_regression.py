@@ -12,7 +12,7 @@ from numpy.testing import assert_allclose
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.studies import NoAnswer, Regression
-from p2pfl.studies.expressions.formula import parse_formula, reads_as_in_0_2, term_name
+from p2pfl.studies.expressions.formula import parse_formula, term_name
 from p2pfl.studies.levels import united
 from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
@@ -131,21 +131,20 @@ def test_a_spline_shows_no_extreme_and_its_note_repeats_it_in_a_cox_model():
 
 
 @pytest.mark.parametrize(
-    ("right", "terms", "is_old"),
+    ("right", "terms"),
     [
-        ("a * b * log(c)", "a b log(c) a:b a:log(c) b:log(c) a:b:log(c)", True),
-        ("a + b + a:b + x^2", "a b x^2 a:b", True),
-        ("a + a:b", "a a:b", False),
-        ("a:b + b + a", "b a a:b", False),
-        ("a / b", "a a:b", False),
-        ("(a + b + c)^2 - b:a", "a b c a:c b:c", False),
-        ("x**2 + I(x^2)", "x^2", False),
-        ("factor(a) * (b + c)", "a b c a:b a:c", False),
+        ("a * b * log(c)", "a b log(c) a:b a:log(c) b:log(c) a:b:log(c)"),
+        ("a + b + a:b + x^2", "a b x^2 a:b"),
+        ("a + a:b", "a a:b"),
+        ("a:b + b + a", "b a a:b"),
+        ("a / b", "a a:b"),
+        ("(a + b + c)^2 - b:a", "a b c a:c b:c"),
+        ("x**2 + I(x^2)", "x^2"),
+        ("factor(a) * (b + c)", "a b c a:b a:c"),
     ],
 )
-def test_signs_mean_what_they_do_in_r(right, terms, is_old):
+def test_signs_mean_what_they_do_in_r(right, terms):
     assert [*map(term_name, parse_formula(f"y ~ {right}").terms)] == terms.split()
-    assert reads_as_in_0_2(f"y ~ {right}") == is_old
 
 
 def test_an_interaction_without_its_main_effect_gives_each_value_a_slope():

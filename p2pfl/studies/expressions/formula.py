@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.mpc.study import Array
-from p2pfl.studies.expressions.tokens import CALLS, Tokens, tokens_of, with_token_replaced
+from p2pfl.studies.expressions.tokens import CALLS, Tokens
 
 MAX_ORDER = 3
 """The most factors of an interaction."""
@@ -119,20 +119,6 @@ def parse_formula(text: str) -> Formula:
         InvalidConfig: the text is no formula.
     """
     return _Parser(Tokens(text, "the formula")).formula()
-
-
-def reads_as_in_0_2(text: str) -> bool:
-    """Return whether release 0.2 gives a formula the same terms in the same order. It reads `a:b` as `a * b`."""
-    calls_of_0_2 = ("log", "log1p", "sqrt", "C", "cut", "offset")
-    for previous, current in itertools.pairwise(["~", *tokens_of(text)]):
-        is_unknown_bracket = current == "(" and previous not in calls_of_0_2
-        is_double_star = previous == current == "*"
-        if is_unknown_bracket or is_double_star or current in ("-", "/", "."):  # Release 0.2 cannot parse these.
-            return False
-    try:
-        return parse_formula(with_token_replaced(text, ":", "*")) == parse_formula(text)
-    except InvalidConfig:  # With * in place of each :, the formula has too many terms.
-        return False
 
 
 class _Parser:

@@ -16,7 +16,7 @@ from p2pfl.node.charter.noise_terms import epsilon_from
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind import Request, Values
 from p2pfl.studies.answer import MODEL_FILE
-from p2pfl.studies.catalog import fits_release_0_2, study_of
+from p2pfl.studies.catalog import study_of
 from p2pfl.studies.job.columns import answer_folder, declarations
 from p2pfl.studies.job.noise import proposed_options
 from p2pfl.studies.job.rows import table_path, with_model_in
@@ -83,18 +83,17 @@ def _terms(request: Request, study: Study, columns: Mapping[str, ColumnTerms], p
     terms: dict[str, Any] = {
         "study": with_model_in(study, Path()).to_json(),  # without the proposer's own folder
         "columns": {name: column.model_dump(mode="json", exclude_none=True) for name, column in columns.items()},
+        "needs_p2pfl_0_3": True,
     }
     if propensity:
         terms["propensity_columns"] = list(model_columns(propensity))
     # Columns that the proposer computes from others go with their formulas.
     declared = declarations(request.dataset, [*columns, *terms.get("propensity_columns", ())])
-    # One that replaces its source only adapts the proposer's file, and release 0.3 would refuse it.
+    # One that replaces its source only adapts the proposer's file.
     if derived := {name: text for name, text in declared.items() if not is_replaced(name, declared)}:
         terms["derived"] = derived
     if study.on_shares:
         terms["engine"] = ENGINE
     if study.epsilon is not None:
         terms["rho"] = rho_for(study.epsilon)
-    if derived or study.on_shares or not fits_release_0_2(study, columns):
-        terms["needs_p2pfl_0_3"] = True
     return terms

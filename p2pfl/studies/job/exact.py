@@ -136,11 +136,6 @@ def verify_members(job: OwnJob[StudyCharter]) -> None:
 def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
     """Refuse an exact study that this release cannot run, or that has too few members or too low a `min_rows`."""
     verify_engine(job)
-    if job.charter.is_outdated():
-        raise InvalidConfig(
-            f"{job.proposer} proposed this study with p2pfl 0.2, whose sums for it have been corrected since; "
-            "all its members must upgrade, and then it must be proposed anew"
-        )
     study.verify_members(job.min_members)
     study.verify_members(len(job.charter.members))
     if study.min_rows < (floor := job.dataset.limits.min_rows):

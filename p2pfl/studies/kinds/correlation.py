@@ -5,14 +5,12 @@ the total: first for the means, then for the covariances. `studies/study.py` exp
 """
 
 import itertools
-from collections.abc import Mapping
 from typing import Annotated, Self
 
 import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, NoAnswer, Spread, StudyMember, Sums
 from p2pfl.studies.answer import Answer, Caution, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Usable, only_numbers
@@ -53,10 +51,6 @@ class Correlation(Study):
             rows[name].numbers()  # raises for a column of text
         if len(self.columns) < 2:
             raise InvalidConfig("a correlation needs at least two numbers; name them with --columns")
-
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
-        """Return True: p2pfl 0.2 makes the same sums for this study, so members that run it may take part."""
-        return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the correlations, and the variances and loadings of the principal components."""

@@ -8,7 +8,6 @@ patient's values.
 """
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
@@ -16,14 +15,12 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.answer import Answer, table_of_figures
 from p2pfl.studies.column_names import Needs
 from p2pfl.studies.disclosure import any_member_has
 from p2pfl.studies.distributions import chi_squared_p
-from p2pfl.studies.expressions.formula import reads_as_in_0_2
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.coefficients import Coefficients, covariance_of
 from p2pfl.studies.fitting.design import Design
@@ -84,28 +81,6 @@ class Cox(WeightedStudy):
         """Return the column with the time after which a row is at risk, if the formula has one."""
         start, _, _ = self._outcome_names()
         return start
-
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
-        """Return whether members that still run release 0.2 can take part, because they would compute the same sums.
-
-        That release lacks the options below. It also lacks the sum that counts the members with events, which this one
-        skips only under `open_sums`.
-        """
-        formula = self.parsed()
-        options_since_0_3 = (
-            self.merge_rare,
-            self.weights,
-            self.cluster,
-            self.contrasts,
-            self.robust,
-            self.zph,
-            formula.strata,
-        )
-        # If the proposal lists a single value of a category, another member may add a second one when it approves.
-        # Release 0.2 may sort the two differently, and so take the other one as the reference.
-        has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
-        is_plain = len(formula.outcome) == 2 and not any(options_since_0_3)
-        return self.open_sums and is_plain and reads_as_in_0_2(self.formula) and not has_single_value
 
     def check(self, rows: Rows) -> None:
         """Check the formula, the times, the coding of the event, and the offset."""

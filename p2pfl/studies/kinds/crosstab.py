@@ -12,14 +12,13 @@ At each `yield from`, the members compute something together, without showing ea
 """
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 
 import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Caution, Cell, Table, shown, table_of_figures
 from p2pfl.studies.column_names import Names, Needs
@@ -74,10 +73,6 @@ class Crosstab(Study):
             raise InvalidConfig(
                 f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; list fewer values with --levels"
             )
-
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
-        """Return True: p2pfl 0.2 makes the same sums for this study, so members that run it may take part."""
-        return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the counts, and the test if no cell of it is hidden."""

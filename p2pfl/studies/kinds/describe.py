@@ -18,7 +18,6 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import StudyMember, SumRequest, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden
 from p2pfl.studies.column_names import Name, Names, Needs
@@ -60,10 +59,6 @@ class Describe(Study):
         if self.weights and self.quantiles != QUARTILES:
             raise InvalidConfig("weighted quantiles would show the weights of single rows; remove --quantiles")
         return Needs(self.columns, complete=(self.weights,) if self.weights else ())
-
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
-        """Return whether members with release 0.2 can take part: only to count categories, as its quantiles differ."""
-        return not self.weights and all(columns[name].values for name in self.columns)
 
     def expressions(self) -> tuple[str, ...]:
         """Return the expressions by which the study selects rows. Weights count as one, since they can select, too."""

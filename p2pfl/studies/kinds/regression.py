@@ -10,7 +10,7 @@ negative binomial, and the two whose outcome is a category, `WITH_CLASSES`.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Annotated, Literal, Self
 
@@ -18,11 +18,9 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Caution, Table
 from p2pfl.studies.column_names import Needs, Usable
-from p2pfl.studies.expressions.formula import reads_as_in_0_2
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.design import Design
 from p2pfl.studies.fitting.factor_parts import part_of, values_of
@@ -116,17 +114,6 @@ class Regression(WeightedStudy):
             self.check_exponent(rows)
         if self.parsed().offset and self.family in FAMILIES:
             verify_size(f"{name} without its offset", FAMILIES[self.family].net_outcome(y, self.offset_of(rows)))
-
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
-        """Return whether members that still run release 0.2 can take part: it must compute this model identically."""
-        formula = self.parsed()
-        has_new_options = any((self.merge_rare, self.weights, self.cluster, self.member_intercepts, self.contrasts))
-        # All other models exchange sums for the null model and the likelihood, which release 0.2 does not know.
-        has_same_fit = self.family == "linear" or (self.family == "logistic" and not formula.offset)
-        # If the proposal lists a single level of a category, another member may add a second one when it approves.
-        # Release 0.2 may order the two differently, and so take another one as the reference.
-        has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
-        return has_same_fit and reads_as_in_0_2(self.formula) and not (has_new_options or has_single_value)
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the coefficients with their tests, the figures of the fit, and the model."""
