@@ -22,7 +22,6 @@ from p2pfl.core.wire import (
     MAX_PEER_ID_BYTES,
     MAX_SEQUENCE,
     SIGNATURE_BYTES,
-    SPOKEN,
     VERSION,
     Bye,
     Chunk,
@@ -31,6 +30,7 @@ from p2pfl.core.wire import (
     Message,
     Ping,
     Update,
+    Versions,
     Want,
     Whereabouts,
     Withheld,
@@ -258,7 +258,7 @@ def test_what_is_no_header_is_malformed(header: bytes) -> None:
 
 def test_the_wrong_ones_are_wrong_in_one_place_only() -> None:
     assert decode_header(packed(*OK)) == Update(CHARTER, Round(3), 8, 0.5, False, 1)
-    assert decode_header(packed(SPOKEN.lowest, Hello.kind, CHARTER, 3, VERSION)) == Hello(CHARTER, Round(3))
+    assert decode_header(packed(4, Hello.kind, CHARTER, 3, VERSION)) == Hello(CHARTER, Round(3), Versions(4, VERSION))
     assert decode_header(record()) == Whereabouts(CHARTER, Round(0), "ant", 1, ("/a",), bytes(SIGNATURE_BYTES))
 
 

@@ -133,7 +133,7 @@ def frames(version: int) -> Mapping[str, Message]:
         "Proof": Proof(CHARTER, ROUND, tuple(statements[name] for name in ("Enrollment", "Vote", "Result"))),
         "Whereabouts": Whereabouts(CHARTER, Round(0), "12D3KooWant", 2**40, where, SIGNATURE),
         **told,
-        **(forwarding if version > 4 else {}),  # Peers that speak only version 4 cannot read a charter that has it.
+        **forwarding,
     }
 
 

@@ -55,7 +55,7 @@ from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network import budget
-from p2pfl.node.network.framing import read_bulk_header, skip_payload
+from p2pfl.node.network.framing import read_message, skip_payload
 from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane
 from p2pfl.trial.local_federation import free_ports
 from tests.node.drivers import AddOne, nowhere
@@ -101,13 +101,12 @@ class Hostile:
     async def on_lane(self, kind: LaneKind, lane: IncomingLane) -> None:
         if not self.reads:
             await trio.sleep_forever()
-        while (found := await read_bulk_header(lane, MAX_MESSAGE_BYTES)) is not None:
-            message, is_hashed = found
+        while (message := await read_message(lane)) is not None:
             self.heard[type(message)] = self.heard.get(type(message), 0) + 1
             if isinstance(message, StatementMessage):
                 self.statements = [*self.statements[-100:], message.statement]
             if payload_length(message):
-                await skip_payload(lane, message, is_hashed=is_hashed)
+                await skip_payload(lane, message)
 
     async def lanes(self, victim: PeerId) -> dict[LaneKind, OutgoingLane]:
         """Open what a link needs, with the first message on it."""

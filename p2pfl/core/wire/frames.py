@@ -102,12 +102,9 @@ def payload_length(message: Message) -> int:
     return message.length if isinstance(message, (Update, Chunk, JobMessage)) else 0
 
 
-def has_digest(message: Message, version: int) -> bool:
-    """Return whether a hash follows the payload of a message in a protocol version.
-
-    From version 5 on, a chunk has none. Its receiver compares it with a signed commitment, which is a hash as well.
-    """
-    return version < 5 or not isinstance(message, Chunk)
+def has_digest(message: Message) -> bool:
+    """Return whether a hash follows the payload. A chunk has none: its receiver compares it with a signed one."""
+    return not isinstance(message, Chunk)
 
 
 def digest(payload: bytes | bytearray | memoryview) -> bytes:

@@ -1,7 +1,7 @@
 """The versions of the protocol between peers, and how two peers choose one.
 
 The first message on a link, `Hello`, has the same encoding in all versions and says which versions its sender speaks.
-The link then uses the highest version that both speak. A release with a new version also speaks the one before.
+The link then uses the highest version that both speak.
 """
 
 from dataclasses import dataclass
@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from p2pfl.core.errors import WrongVersion
 
 VERSION = 5
-"""Since version 5, no hash follows the payload of a `Chunk`."""
 MAX_VERSION = 2**16 - 1
 
 
@@ -40,5 +39,5 @@ class Versions:
         return highest
 
 
-SPOKEN = Versions(4, VERSION)
+SPOKEN = Versions(VERSION, VERSION)
 """The versions that this release speaks."""

@@ -1,7 +1,7 @@
 """Synchronizes the drafts of the next charter among the members.
 
 The visitor lists the other's drafts, fetches and merges those whose digest differs, and sends back those that still
-differ. Guests and peers of release 0.1 speak `protocol.py`, which has no draft ids; `SingleDraft` picks one for them.
+differ. Guests speak `protocol.py`, which has no draft ids; `SingleDraft` picks one for them.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ import trio
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError, Unreachable
+from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.charter.guest_keys import guest_ids
 from p2pfl.crypto.charter.merging import state_of
@@ -22,7 +22,7 @@ from p2pfl.node.charter.draft_server import BURST, OFFER_COST, RATE, next_questi
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.messages import MAX_CHANGES, ChangeCopy, ChangeList, ChangeRequest, ChangesRequest, OfferReply
-from p2pfl.node.charter.protocol import NOTHING, PROTOCOL, QUESTION_SECONDS, ask, fetch_draft, offer_draft, send
+from p2pfl.node.charter.protocol import NOTHING, QUESTION_SECONDS, ask, send
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.network.budget import Allowance
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
@@ -42,7 +42,7 @@ class ChangeExchange:
     Attributes:
         states: for each member, which drafts it had after the last visit. Each is given by `state_of`, a hash of the
             draft's terms and signatures.
-        single_draft: the same drafts, as peers with the older protocol see them.
+        single_draft: the same drafts, as guests see them.
     """
 
     def __init__(self, drafts: Callable[[], Drafts], tell: Callable[[str], None]) -> None:
@@ -77,14 +77,9 @@ class ChangeExchange:
         """Bring the drafts of a connected member and ours to the same state, as far as it answers in time."""
         # A failed visit is simply repeated later. The time limit keeps a slow member from delaying the other visits.
         with suppress(RemoteError, TransportError), trio.move_on_after(QUESTION_SECONDS):
+            stream = await transport.open_stream(peer, CHANGES)
             try:
-                stream = await transport.open_stream(peer, CHANGES)
-                exchange = self._exchange_all
-            except Unreachable:  # a peer of release 0.1
-                stream = await transport.open_stream(peer, PROTOCOL)
-                exchange = self._exchange_one
-            try:
-                await exchange(stream)
+                await self._exchange_all(stream)
             except InvalidConfig as error:
                 self._report_refusal(peer, error)
             finally:
@@ -104,15 +99,6 @@ class ChangeExchange:
             if theirs.get(draft_id) != _digest(change):
                 await ask(stream, _copy(change), OfferReply)
         self.states[stream.peer] = {state_of(change.charter) for change in passed_on.values()}
-
-    async def _exchange_one(self, stream: DuplexStream) -> None:
-        """Visit a peer of release 0.1. If it has no draft, it fetches one itself."""
-        if text := await fetch_draft(stream):
-            theirs = parse_any_charter(text, "its copy")
-            ours = await trio.to_thread.run_sync(self.single_draft.take, theirs, stream.peer)
-            if state_of(ours) != state_of(theirs):
-                await offer_draft(stream, render_charter(ours))
-            self.states[stream.peer] = {state_of(ours)}
 
     async def _take_copy(self, copy: ChangeCopy, sender: PeerId) -> None:
         """Merge a member's copy of a draft into ours, or report why it does not fit."""
@@ -151,7 +137,7 @@ def _copy(change: Change) -> ChangeCopy:
 
 
 class SingleDraft:
-    """Shows each guest, and each peer of release 0.1, one of this member's drafts.
+    """Shows each guest one of this member's drafts.
 
     Args:
         drafts: returns this member's drafts. They have the `present` charter, and this member's `name`.
@@ -159,8 +145,6 @@ class SingleDraft:
 
     def __init__(self, drafts: Callable[[], Drafts]) -> None:
         self._drafts = drafts
-        self._last_sent: dict[PeerId, str] = {}
-        """For each peer of release 0.1, the id of the draft that it has last sent."""
 
     def guests(self) -> set[PeerId]:
         """Return who may connect without being a member: to join an open draft, and for nothing else."""
@@ -169,7 +153,7 @@ class SingleDraft:
         return invited - set(drafts.present.roster())
 
     def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
-        """Return the files of the draft that a guest or a peer of release 0.1 most likely means; None if there is none.
+        """Return the files of the draft that a guest most likely means; None if there is none.
 
         Args:
             peer: who asks.
@@ -177,30 +161,22 @@ class SingleDraft:
         """
         drafts = self._drafts()
         binding = [change for change in drafts.all() if _is_binding(change, drafts)]
-        changes = [*drafts.open(), *binding]
-        if peer not in drafts.present.roster():
-            changes = [change for change in changes if peer in _admitted_peers(change)]
-        last_sent = self._last_sent.get(peer) if known != NOTHING else None
+        changes = [change for change in (*drafts.open(), *binding) if peer in _admitted_peers(change)]
 
-        def preference(change: Change) -> tuple[bool, bool, bool, int]:
-            """Prefer the draft that equals the peer's copy, then the last it sent, one signed here, the newest."""
+        def preference(change: Change) -> tuple[bool, bool, int]:
+            """Prefer the draft that equals the peer's copy, then one signed here, then the newest."""
             is_same = state_of(change.charter) == known
-            return is_same, change.id == last_sent, drafts.name in change.signed, change.record.arrived
+            return is_same, drafts.name in change.signed, change.record.arrived
 
         best = max(changes, key=preference, default=None)
         return None if best is None else best.store
 
     def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
-        """Add the copy of a guest or of a peer of release 0.1 to its draft, and return the result.
+        """Add the copy of a guest to its draft, and return the result.
 
         Raises:
             InvalidConfig: the copy does not fit the draft.
         """
-        drafts = self._drafts()
-        if sender in drafts.present.roster():
-            change = drafts.take(theirs, sender)
-            self._last_sent[sender] = change.id
-            return change.charter
         store = self.store_for(sender)
         if store is None:
             raise InvalidConfig("the change to which you were invited is withdrawn or refused")
@@ -210,7 +186,7 @@ class SingleDraft:
 def _is_binding(change: Change, drafts: Drafts) -> bool:
     """Return whether a draft is fully signed, and either by this member, or with most present members in it.
 
-    A peer of release 0.1 stops for any fully signed draft. So it must not get one that a minority has made by itself.
+    A guest takes any fully signed draft for the charter. So it must not get one that a minority has made.
     """
     if change.state != "in force":
         return False

@@ -105,7 +105,7 @@ class Drafts:
         Args:
             copy: the sender's copy of the draft.
             sender: a member of the present charter.
-            kept: the draft's kept members, as the sender says; None from a peer of release 0.1, which does not say it.
+            kept: the draft's kept members, as the sender says; None for all who keep their keys.
             stances: what members have said about it. Those without a valid signature are left out.
 
         Raises:

@@ -67,20 +67,14 @@ class StartRequest:
 
 @dataclass(frozen=True)
 class ResultRequest:
-    """Asks which averaged model the member had at the end of the charter's training.
-
-    Peers of release 0.1 do not know this request, and close the stream without an answer.
-    """
+    """Asks which averaged model the member had at the end of the charter's training."""
 
     kind: ClassVar[int] = 4
 
 
 @dataclass(frozen=True)
 class FileRestRequest:
-    """Asks for a file from the byte `offset` on. The answer is a `FileSize` with the number of bytes that remain.
-
-    Releases before 0.6 close the stream without an answer.
-    """
+    """Asks for a file from the byte `offset` on. The answer is a `FileSize` with the number of bytes that remain."""
 
     kind: ClassVar[int] = 8
     name: Annotated[str, Field(max_length=LONGEST_NAME)]

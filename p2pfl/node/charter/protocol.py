@@ -132,25 +132,26 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | 
     parts = Parts(path)
     source = f"{stream.peer} {sha256}"
     offset = parts.size(source)
-    can_resume = False  # An older release does not answer a request for the rest, and so gets a plain one next time.
+    part = parts.of(source)
     try:
         size = (await ask(stream, FileRestRequest(name, offset) if offset else FileRequest(name), FileSize)).size
         if size == NO_FILE:
+            part.unlink(missing_ok=True)
             raise NoSuchFile(f"{name}: the member who invites does not have this file; ask for the draft's folder")
         if offset + size > largest:
+            part.unlink(missing_ok=True)
             raise TooLarge(f"announced {offset + size} bytes of {name}; at most {largest} are possible", stream.peer)
-        can_resume = sha256 is not None
-        digest = await receive_file(stream, parts.of(source), size, QUESTION_SECONDS)
-        can_resume = False
+        digest = await receive_file(stream, part, size, QUESTION_SECONDS)
         if sha256 not in (None, digest):
+            part.unlink()
             raise InvalidConfig(f"{name}: arrived with another SHA-256 than the draft gives; ask for the file again")
         parts.accept(source)
     except OSError as error:
-        can_resume = False
+        part.unlink(missing_ok=True)
         raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
     finally:
-        if not can_resume:
-            parts.of(source).unlink(missing_ok=True)
+        if sha256 is None:  # Only a hash shows that two pieces are of the same file.
+            part.unlink(missing_ok=True)
         parts.prune()
 
 

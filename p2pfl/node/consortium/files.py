@@ -13,7 +13,7 @@ from typing import Annotated, ClassVar
 import trio
 from pydantic import Field
 
-from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset, Unreachable
+from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset
 from p2pfl.core.ids import PeerId
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.participants import proposal_of
@@ -25,15 +25,12 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed
 from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.libp2p.host import Libp2pTransport
-from p2pfl.node.libp2p.lanes import MuxedDuplexStream
-from p2pfl.node.network.file_transfer import PIECE_BYTES, receive_file, send_file, skip_bytes
+from p2pfl.node.network.file_transfer import PIECE_BYTES, receive_file, send_file
 from p2pfl.node.network.requests import Hash, decode, encode, read_answer, write_frame
 from p2pfl.node.network.transfers import Direction, Meter, Transfer, read_meters
 from p2pfl.node.network.transport import DuplexStream
 
 PROTOCOL = "/p2pfl/job-files/1"
-RESUMING_PROTOCOL = "/p2pfl/job-files/2"
-"""Whoever accepts this name also understands a `JobFileRestRequest`. Releases before 0.6 do not."""
 RESULT = ""
 """Stands for a job's shared result in place of a file's name."""
 UNAVAILABLE = -1
@@ -173,7 +170,9 @@ async def fetch_file(
         TransportError: the member does not have the file, or the stream broke.
     """
     offset = part.stat().st_size if part.exists() else 0
-    stream, request = await _open(transport, peer, request, offset)
+    if offset:
+        request = JobFileRestRequest(request.job, request.name, offset)
+    stream = await transport.open_stream(peer, PROTOCOL)
     try:
         size = await _ask_size(stream, request)
         if size == UNAVAILABLE:
@@ -183,25 +182,12 @@ async def fetch_file(
         if size > PIECE_BYTES:
             stream.widen()  # Enlarge the receive window, so that a link with high latency is not slow.
         meter = meters.begin(request, peer, "receiving", offset, size)
-        if not isinstance(request, JobFileRestRequest):
-            await skip_bytes(stream, offset, PIECE_SECONDS)
         return await receive_file(stream, part, size - offset, PIECE_SECONDS, meter.add)
     except OSError as error:
         part.unlink(missing_ok=True)  # The ledger needs the room more.
         raise store_failed(part, error) from error
     finally:
         await stream.reset()
-
-
-async def _open(
-    transport: Libp2pTransport, peer: PeerId, request: JobFileRequest, offset: int
-) -> tuple[MuxedDuplexStream, JobFileRequest]:
-    """Open a stream, and return it with the request to send. An older release is asked for the whole file."""
-    if offset:
-        with suppress(Unreachable):
-            stream = await transport.open_stream(peer, RESUMING_PROTOCOL)
-            return stream, JobFileRestRequest(request.job, request.name, offset)
-    return await transport.open_stream(peer, PROTOCOL), request
 
 
 async def _ask_size(stream: DuplexStream, request: JobFileRequest) -> int:

@@ -186,8 +186,7 @@ class Neighbors:
             moved=sign_addresses,
             sequence=int(time.time()),  # numbers this peer's announcements of its addresses, also across restarts
         )
-        for protocol in (files.PROTOCOL, files.RESUMING_PROTOCOL):
-            transport.set_stream_handler(protocol, self._serve_file, at_once=files.AT_ONCE)
+        transport.set_stream_handler(files.PROTOCOL, self._serve_file, at_once=files.AT_ONCE)
 
         def ready(_: Sequence[str]) -> None:
             self._links = _Links(transport, lanes, exchange, driver)

@@ -117,12 +117,6 @@ def _sync_and_hash(file: BufferedRandom) -> str:
     return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-async def skip_bytes(stream: DuplexStream, size: int, piece_seconds: float) -> None:
-    """Read and discard the next `size` bytes of a stream. Raises `TransportError` as `receive_file` does."""
-    while size > 0:
-        size -= len(await _read_piece(stream, min(size, PIECE_BYTES), piece_seconds))
-
-
 async def _read_piece(stream: DuplexStream, size: int, seconds: float) -> bytearray:
     piece = bytearray(size)
     with trio.move_on_after(seconds):

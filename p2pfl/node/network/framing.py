@@ -2,8 +2,8 @@
 
     frame = length of the header | header | payload | trailer
 
-The header is the encoded message. The trailer is the payload's digest, which newer protocol versions omit for some
-messages (`has_digest`). `whole_frame` and `first_frame` are the fast path for small frames, and never wait.
+The header is the encoded message. The trailer is the payload's digest, which chunks lack (`has_digest`).
+`whole_frame` and `first_frame` are the fast path for small frames, and never wait.
 """
 
 import hmac
@@ -15,7 +15,6 @@ from p2pfl.core.machine import Block
 from p2pfl.core.wire import (
     DIGEST_BYTES,
     LENGTH_BYTES,
-    MAX_HEADER_BYTES,
     MAX_MESSAGE_BYTES,
     SPOKEN,
     VERSION,
@@ -38,8 +37,6 @@ SMALL_PAYLOAD = 64 * 1024
 """Payloads up to this size, in bytes, may take the fast path. A guess."""
 METERED_BYTES = 4 * WRITE_BYTES
 """A larger payload is read and written in pieces of this size, so that its progress shows."""
-_VERSION_AT = 1
-"""The position in a header of the one byte that holds the protocol version."""
 
 
 async def write_message(lane: OutgoingLane, *messages: Message, version: int = VERSION) -> None:
@@ -60,7 +57,7 @@ async def write_bulk(
     *,
     count: Callable[[int], None] = lambda _: None,
 ) -> None:
-    """Write a message and its payload, with the payload's digest if the version has it.
+    """Write a message and its payload, with the payload's digest if it has one.
 
     Args:
         lane: the lane.
@@ -77,7 +74,7 @@ async def write_bulk(
         # One write needs fewer encrypted records.
         await lane.write(whole_frame(message, payload, trailer, version))
         return
-    trailer = _trailer(message, payload, trailer, version)
+    trailer = _trailer(message, payload, trailer)
     await lane.write(encode_header(message, version))
     for piece in _pieces(payload):
         await lane.write(piece)
@@ -93,12 +90,12 @@ def _pieces(payload: memoryview) -> Iterator[memoryview]:
 
 def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: int) -> bytes:
     """Return the bytes that `write_bulk` writes for the same arguments."""
-    return b"".join((encode_header(message, version), payload, _trailer(message, payload, trailer, version)))
+    return b"".join((encode_header(message, version), payload, _trailer(message, payload, trailer)))
 
 
-def _trailer(message: Message, payload: memoryview, computed: bytes, version: int) -> bytes:
-    """Return what follows the payload: its digest, which may be `computed` already, or nothing in newer versions."""
-    return (computed or digest(payload)) if has_digest(message, version) else b""
+def _trailer(message: Message, payload: memoryview, computed: bytes) -> bytes:
+    """Return what follows the payload: its digest, which may be `computed` already, or nothing after a chunk."""
+    return (computed or digest(payload)) if has_digest(message) else b""
 
 
 async def read_message(
@@ -107,21 +104,7 @@ async def read_message(
     allowance: Allowance | None = None,
     versions: Versions = SPOKEN,
 ) -> Message | None:
-    """Read a message without a payload; None if the lane was closed. See `read_bulk_header`."""
-    header = await read_bulk_header(lane, max_header, allowance, versions)
-    if header is None:
-        return None
-    message, _ = header
-    return message
-
-
-async def read_bulk_header(
-    lane: IncomingLane,
-    max_header: int = MAX_HEADER_BYTES,
-    allowance: Allowance | None = None,
-    versions: Versions = SPOKEN,
-) -> tuple[Message, bool] | None:
-    """Read a message's header. Return it, and whether a digest follows its payload; None if the lane was closed.
+    """Read a message up to its payload; None if the lane was closed.
 
     Args:
         lane: the lane.
@@ -140,14 +123,11 @@ async def read_bulk_header(
     await _fill(lane, memoryview(header))
     if allowance is not None:
         await allowance.spend(_decoding_cost(len(header)))
-    message = decode_header(header, versions)
-    return message, has_digest(message, header[_VERSION_AT])
+    return decode_header(header, versions)
 
 
-async def read_payload(
-    lane: IncomingLane, message: Message, *, is_hashed: bool = True, count: Callable[[int], None] = lambda _: None
-) -> Block:
-    """Read the payload of an accepted message, and check the digest that follows it if it `is_hashed`.
+async def read_payload(lane: IncomingLane, message: Message, *, count: Callable[[int], None] = lambda _: None) -> Block:
+    """Read the payload of an accepted message, and check the digest that follows it, if it has one.
 
     `count` is called with the size of each piece that has arrived.
 
@@ -159,7 +139,7 @@ async def read_payload(
     for piece in _pieces(memoryview(payload)):
         await _fill(lane, piece)
         count(len(piece))
-    if not is_hashed:
+    if not has_digest(message):
         return payload
     trailer = bytearray(DIGEST_BYTES)
     await _fill(lane, memoryview(trailer))
@@ -168,15 +148,13 @@ async def read_payload(
     return payload
 
 
-async def skip_payload(
-    lane: IncomingLane, message: Message, allowance: Allowance | None = None, *, is_hashed: bool = True
-) -> None:
+async def skip_payload(lane: IncomingLane, message: Message, allowance: Allowance | None = None) -> None:
     """Read and discard the payload of a refused message, in pieces; charge the sender's allowance.
 
     Raises:
         StreamReset: the lane broke.
     """
-    left = payload_length(message) + (DIGEST_BYTES if is_hashed else 0)
+    left = payload_length(message) + (DIGEST_BYTES if has_digest(message) else 0)
     scratch = memoryview(bytearray(min(left, WRITE_BYTES)))
     while left:
         piece = min(left, len(scratch))
@@ -189,7 +167,7 @@ async def skip_payload(
 def first_frame(
     data: memoryview, max_header: int, allowance: Allowance, versions: Versions
 ) -> tuple[Message, memoryview, int] | None:
-    """Decode the frame with which `data` begins, if that is possible at once. For the rest, see `read_bulk_header`.
+    """Decode the frame with which `data` begins, if that is possible at once. For the rest, see `read_message`.
 
     Returns:
         Its message, its payload as a view into `data`, and the frame's length in bytes. None if it is incomplete,
@@ -212,8 +190,7 @@ def first_frame(
         return None
     payload = data[payload_start:end]
 
-    version = data[LENGTH_BYTES + _VERSION_AT]
-    if size and has_digest(message, version):
+    if size and has_digest(message):
         trailer = data[end : end + DIGEST_BYTES]
         if not hmac.compare_digest(trailer, digest(payload)):
             return None

@@ -37,7 +37,6 @@ from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.framing import (
     SMALL_PAYLOAD,
     first_frame,
-    read_bulk_header,
     read_message,
     read_payload,
     skip_payload,
@@ -546,10 +545,9 @@ class Links:
         take = partial(self._take_small_messages, link, is_bulk_lane, max_header, reading)
         while not link.is_banned:
             lane.divert(take)  # Small messages go to `take` while this task waits for the next header.
-            header = await read_bulk_header(lane, max_header, link.allowance, self._versions)
-            if header is None:
+            message = await read_message(lane, max_header, link.allowance, self._versions)
+            if message is None:
                 break
-            message, is_hashed = header  # If `is_hashed`, a digest follows the payload.
             has_payload = payload_length(message) > 0
             if has_payload != is_bulk_lane:
                 raise Malformed(f"sent a message of the wrong kind on its {kind} lane", link.peer)
@@ -558,19 +556,17 @@ class Links:
             elif not has_payload:
                 self._events.message(link.peer, message)
             else:
-                await self._offer_payload(link, lane, message, reading, is_hashed=is_hashed)
+                await self._offer_payload(link, lane, message, reading)
 
-    async def _offer_payload(
-        self, link: Link, lane: IncomingLane, message: Message, reading: trio.CancelScope, *, is_hashed: bool
-    ) -> None:
+    async def _offer_payload(self, link: Link, lane: IncomingLane, message: Message, reading: trio.CancelScope) -> None:
         """Read or skip a payload, as the protocol wishes. The protocol learns of its end in any case."""
         has_arrived = False
         try:
             if self._events.offer(link.peer, message):
-                await self._read_payload(link, lane, message, reading, is_hashed=is_hashed)
+                await self._read_payload(link, lane, message, reading)
                 has_arrived = True
             elif not link.is_banned:
-                await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
+                await skip_payload(lane, message, link.allowance)
         finally:
             if not has_arrived:
                 self._events.skipped(link.peer)
@@ -590,14 +586,12 @@ class Links:
             link.notify()
         return True
 
-    async def _read_payload(
-        self, link: Link, lane: IncomingLane, message: Message, reading: trio.CancelScope, *, is_hashed: bool
-    ) -> None:
+    async def _read_payload(self, link: Link, lane: IncomingLane, message: Message, reading: trio.CancelScope) -> None:
         """Read an accepted payload when there is memory for it, and pass it on. If it is late, `reading` ends."""
         async with self._payload_memory.take(payload_length(message)):
             reading.deadline = trio.current_time() + receive_seconds(message, len(self._links))
             with self._metered(link, "receiving", message) as meter:
-                payload = await read_payload(lane, message, is_hashed=is_hashed, count=meter.add)
+                payload = await read_payload(lane, message, count=meter.add)
             reading.deadline = float("inf")
         self._events.bulk(link.peer, message, payload)
 

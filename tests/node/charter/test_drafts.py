@@ -14,16 +14,18 @@ from p2pfl.crypto.charter.guest_keys import guest_key
 from p2pfl.crypto.charter.succession import sign_response
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.change_exchange import CHANGES
-from p2pfl.node.charter.draft_server import DraftServer
+from p2pfl.node.charter.draft_server import next_question
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import DRAFTS_PER_MEMBER, Drafts
 from p2pfl.node.charter.membership import join_charter
-from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft, offer_draft
+from p2pfl.node.charter.messages import ChangeCopy, ChangeList, ChangeRequest, ChangesRequest, OfferReply
+from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft, offer_draft, send
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, render_charter, save_charter
 from p2pfl.node.disk.home import change_settings, open_home
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import peers_turn
+from p2pfl.node.network.budget import Allowance
 from p2pfl.node.switch import begin_charter
 from tests.commands.running import run
 from tests.node.charter.versions import new_home, signed_by
@@ -62,13 +64,19 @@ def close(home, proposer, verb, reason=""):
 def test_a_version_of_one_members_own_keys_stops_nobody(homes, tmp_path, names):
     *honest, liar = homes
     false = following(homes, [liar, *(new_home(tmp_path / "false", name) for name in names)])
-    save_charter(tmp_path / "false/charter.toml", false)
+    answers = {
+        ChangesRequest: ChangeList(((bytes(32), bytes(32)),)),
+        ChangeRequest: ChangeCopy(render_charter(false), kept=("d",), stances=()),
+        ChangeCopy: OfferReply(""),
+    }
+
+    async def serve(stream):
+        while question := await next_question(stream, Allowance(), *answers):
+            await send(stream, answers[type(question)])
 
     async def main(network):
-        server = DraftServer(DraftStore(tmp_path / "false/charter.toml"))
-        network.wire(liar.identity().peer_id, false.roster() + Drafts(liar).present.roster()).set_stream_handler(
-            PROTOCOL, server.serve
-        )
+        roster = false.roster() + Drafts(liar).present.roster()
+        network.wire(liar.identity().peer_id, roster).set_stream_handler(CHANGES, serve)
         await network.watch(*honest)
         await network.look()
         return network

@@ -16,6 +16,7 @@ from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.invitation import Invitation
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.node.charter import draft_exchange as module
+from p2pfl.node.charter.change_exchange import CHANGES, ChangeExchange
 from p2pfl.node.charter.change_watcher import NextCharterWatcher
 from p2pfl.node.charter.draft_exchange import (
     ask_inviter,
@@ -168,7 +169,7 @@ def test_who_missed_a_change_gets_the_draft_from_those_who_run(tmp_path: Path) -
     async def main() -> list[str]:
         transport = transport_under(ant, charter, ant.identity())
         async with transport.run(ant.config.listen, ignore_lane, ignore_refusal):
-            transport.set_stream_handler(PROTOCOL, DraftServer(store).serve)
+            transport.set_stream_handler(CHANGES, ChangeExchange(lambda: Drafts(ant), print).serve)
             return await visit_members(bee, bee.identity(), print)
 
     assert trio.run(main) == ["ant"]

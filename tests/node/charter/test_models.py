@@ -13,7 +13,6 @@ from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
 from p2pfl.core.machine import StopRequested
 from p2pfl.crypto.charter.guest_keys import guest_key
 from p2pfl.learning.vector import assign, save_model
-from p2pfl.node.charter import draft_server
 from p2pfl.node.charter.averages import Averages, neighbors
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.draft_store import DraftStore
@@ -195,13 +194,10 @@ def test_a_killed_member_with_a_new_key_changes_to_the_next_version(homes):
     assert switch_to_next_charter(lost).charter_path == store.path
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_broken_transfer_resumes_or_begins_again_with_an_older_release(homes, tmp_path, monkeypatch, is_old):
+def test_a_broken_transfer_resumes(homes, tmp_path, monkeypatch):
     asker, asked, *_ = changed(homes)
     monkeypatch.setattr(file_transfer, "PIECE_BYTES", 100)
     read_piece, pieces = file_transfer._read_piece, []
-    if is_old:
-        monkeypatch.setattr(draft_server, "QUESTIONS", set(draft_server.QUESTIONS) - {draft_server.FileRestRequest})
 
     async def break_once(stream, size, seconds):
         pieces.append(size)
@@ -211,14 +207,14 @@ def test_a_broken_transfer_resumes_or_begins_again_with_an_older_release(homes, 
 
     async def main(network):
         await network.watch(asked)
-        for _ in range(3 if is_old else 2):
+        for _ in range(2):
             stream = await network.wire(asker.identity().peer_id).open_stream(asked.identity().peer_id, PROTOCOL)
             with suppress(TransportError):
                 await fetch_file(stream, START_FILE, tmp_path / "got", (await fetch_start(stream)).sha256)
 
     monkeypatch.setattr(file_transfer, "_read_piece", break_once)
     in_memory(main)
-    assert sum(pieces[2:]) == (tmp_path / "got").stat().st_size - (0 if is_old else 100)
+    assert sum(pieces[2:]) == (tmp_path / "got").stat().st_size - 100
     assert not list(tmp_path.glob(".*.part"))
 
 

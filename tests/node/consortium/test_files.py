@@ -15,7 +15,7 @@ import trio
 import trio.testing
 
 from p2pfl import save_model
-from p2pfl.core.errors import StreamReset, Unreachable
+from p2pfl.core.errors import StreamReset
 from p2pfl.node.consortium import client, files, neighbors
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
@@ -59,7 +59,7 @@ class Download:
         self.names = {member.peer_id: member.name for member in self.file.charter.members}
         self.neighbors = neighbors.Neighbors(self.file, print)
 
-    async def attempt(self, pieces=99, linked=("bank-a", "bank-c"), *, is_old=False):
+    async def attempt(self, pieces=99, linked=("bank-a", "bank-c")):
         """Try once, and return who was asked."""
         asked = []
 
@@ -67,9 +67,7 @@ class Download:
             with stream.socket, suppress(StreamReset):
                 await files.serve_file(self.banks[name].file, files.FileMeters(), stream)
 
-        async def open_stream(peer, protocol):
-            if is_old and protocol != files.PROTOCOL:
-                raise Unreachable("no such protocol")
+        async def open_stream(peer, _):
             near, far = map(BreakingStream, trio.socket.socketpair(socket.AF_UNIX))
             near.pieces = pieces
             far.peer = self.file.charter.member("bank-b").peer_id
@@ -136,13 +134,6 @@ def test_a_stream_that_trickles_is_ended(download, monkeypatch):
     assert asked == ["bank-a", "bank-c"]
     assert clock.current_time() < 200
     assert download.neighbors._links.transport.reroute.await_count == 2, "a forwarder may be the cause"
-
-
-@trio_test
-async def test_an_older_release_sends_the_whole_file_again(download):
-    await download.attempt(2, is_old=True)
-    assert await download.attempt(is_old=True) == ["bank-a"]
-    assert download.is_complete()
 
 
 @pytest.mark.parametrize("copies", [1, 0, 2], ids=["right", "shorter", "longer"])

@@ -12,7 +12,6 @@ from p2pfl.core.wire import DIGEST_BYTES, Bye, Chunk, Hello, Message, Part, Ping
 from p2pfl.node.network.framing import (
     METERED_BYTES,
     WRITE_BYTES,
-    read_bulk_header,
     read_message,
     read_payload,
     skip_payload,
@@ -76,21 +75,18 @@ def test_a_payload_of_any_size_comes_whole(size: int) -> None:
 
 @pytest.mark.parametrize("size", [1, WRITE_BYTES + 1])
 @pytest.mark.parametrize("read", [True, False])
-def test_only_old_peers_get_a_digest_behind_a_chunk(size: int, read: bool) -> None:
+def test_no_digest_follows_a_chunk(size: int, read: bool) -> None:
     async def test() -> None:
         lane, payload = Lane(), random_bytes(size)
         chunk = Chunk(CHARTER, Round(3), bytes(32), Part.UPLOAD, 1, size)
-        for version in (4, 5):
-            await write_bulk(lane.out, chunk, memoryview(payload), version=version)
-            head = len(encode_header(chunk))
-            assert len(lane.inside.buffer) == head + size + (DIGEST_BYTES if version == 4 else 0)
-            found = await read_bulk_header(lane.incoming)
-            assert found == (chunk, version == 4)
-            if read:
-                assert await read_payload(lane.incoming, chunk, is_hashed=found[1]) == payload
-            else:
-                await skip_payload(lane.incoming, chunk, is_hashed=found[1])
-            assert not lane.inside.buffer, "nothing is left of the frame"
+        await write_bulk(lane.out, chunk, memoryview(payload))
+        assert len(lane.inside.buffer) == len(encode_header(chunk)) + size
+        assert await read_message(lane.incoming) == chunk
+        if read:
+            assert await read_payload(lane.incoming, chunk) == payload
+        else:
+            await skip_payload(lane.incoming, chunk)
+        assert not lane.inside.buffer, "nothing is left of the frame"
 
     run_trio(test)
 

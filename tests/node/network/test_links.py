@@ -331,7 +331,7 @@ def on_loopback() -> tuple[dict[PeerId, Sequence[str]], list[Libp2pTransport]]:
 
 @pytest.mark.parametrize(
     ("newer", "older", "common"),
-    [(Versions(4, 5), Versions(4, 4), 4), (Versions(4, 5), Versions(3, 5), 5), (SPOKEN, SPOKEN, SPOKEN.highest)],
+    [(Versions(5, 6), Versions(5, 5), 5), (SPOKEN, Versions(4, 5), 5), (SPOKEN, SPOKEN, SPOKEN.highest)],
     ids=str,
 )
 def test_real_peers_of_two_releases_talk_in_the_highest_version_in_common(
