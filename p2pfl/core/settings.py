@@ -170,7 +170,7 @@ def _explain(kind: type[BaseModel], error: Any) -> str:
     match error["type"]:
         case "extra_forbidden":
             known = ", ".join(_keys(kind, error["loc"][:-1])) or "none"
-            return f"unknown key; the known keys here are {known}"
+            return f"unknown key; the known keys here are {known}; for a key of a newer release, upgrade p2pfl"
         case "missing":
             return "missing; add it"
         case "value_error":

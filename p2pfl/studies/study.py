@@ -331,7 +331,8 @@ def _first_problem(error: ValidationError, known_keys: Iterable[str]) -> str:
     first = error.errors(include_url=False)[0]
     problem = first["msg"].removeprefix("Value error, ").replace("Tuple", "List").replace("tuple", "list")
     if first["type"] == "extra_forbidden":
-        problem = f"unknown key; the known keys are {', '.join(known_keys)}"
+        known = ", ".join(known_keys)
+        problem = f"unknown key; the known keys are {known}; for a key of a newer release, upgrade p2pfl"
     problem = problem[:1].lower() + problem[1:]
     return f"{first['loc'][0]}: {problem}" if first["loc"] else problem
 

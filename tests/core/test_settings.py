@@ -11,6 +11,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, parse_toml, validate
 from tests.core.charters import charter_values
 
+UPGRADE = "; for a key of a newer release, upgrade p2pfl"
+
 
 def fault(kind: type[Settings], values: object, where: str = "a.toml") -> str:
     with pytest.raises(InvalidConfig) as raised:
@@ -50,7 +52,7 @@ def with_change(path: str, value: object) -> dict[str, Any]:
     ],
 )
 def test_an_unknown_key_is_named_with_those_that_are_known(path: str, known: str) -> None:
-    assert fault(Charter, with_change(path, 1)) == f"{path}: unknown key; the known keys here are {known}"
+    assert fault(Charter, with_change(path, 1)) == f"{path}: unknown key; the known keys here are {known}{UPGRADE}"
 
 
 @pytest.mark.parametrize("path", ["name", "task", "task.sha256", "model.parameters", "members.2.addresses"])
@@ -148,7 +150,7 @@ def test_a_table_without_settings_says_so() -> None:
     class Outer(Settings):
         inner: Annotated[Nothing | None, Field()] = None
 
-    assert fault(Outer, {"inner": {"a": 1}}) == "inner.a: unknown key; the known keys here are none"
+    assert fault(Outer, {"inner": {"a": 1}}) == f"inner.a: unknown key; the known keys here are none{UPGRADE}"
 
 
 def test_settings_cannot_be_changed() -> None:
@@ -180,7 +182,7 @@ def test_what_is_nested_without_end_is_refused() -> None:
         ({"data": 5}, "data: "),
         (
             {"rounds": 5},
-            f"rounds: unknown key; the known keys here are {', '.join(PeerConfig.model_fields)}",
+            f"rounds: unknown key; the known keys here are {', '.join(PeerConfig.model_fields)}{UPGRADE}",
         ),
         ({"name": "../ant"}, "name: '../ant' is not a valid name"),
     ],

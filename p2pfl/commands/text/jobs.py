@@ -231,6 +231,7 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
         contact = f"; contact: {in_quotes(contacts[name])}" if name in contacts else ""
         stage = "is still receiving its files" if name in receiving else _member_stage(view, name)
         lines.append(f"  {name:{width}}  {stage}{contact}")
+    lines += view.upgrade_notes
     if silent := view.silent(job.consortium.name):
         lines.append(
             f"if no answer comes, ask {', '.join(silent)}: a member whose data fails the job's check cannot approve, "

@@ -158,6 +158,8 @@ def propose(
     if JobFolder.of(home, signed[0].id).has_script():
         for advice in blocking_jobs(file).values():
             tell(f"WARNING: {advice}")
+    for note in read_peer_state(file).upgrade_notes(file.me, invited):
+        tell(note)
     return signed[0].id
 
 

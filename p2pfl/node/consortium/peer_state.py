@@ -1,5 +1,6 @@
 """The file in which the standing peer tells commands and the web UI what it knows of the other members."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 from pydantic import Field, ValidationError
@@ -7,6 +8,7 @@ from pydantic import Field, ValidationError
 from p2pfl.core.settings import Settings
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import is_held, write_quickly
+from p2pfl.node.monitoring.doctor_messages import RELEASE, is_older
 from p2pfl.node.network.transfers import Transfer
 
 STATE_FILE = "peer.json"
@@ -47,6 +49,19 @@ class PeerState(Settings):
     def lasting(self) -> "PeerState":
         """Return what stays true after the peer has ended."""
         return PeerState(received=self.received, contacts=self.contacts)
+
+    def upgrade_notes(self, proposer: str, awaited: Iterable[str]) -> list[str]:
+        """Return a line for each awaited member that names an older release than a job's proposer.
+
+        Only that member can tell whether it reads the job. This member's release stands in for an unknown proposer's.
+        """
+        proposed_with = self.releases.get(proposer, RELEASE)
+        return [
+            f"{name} runs p2pfl {self.releases[name]}, and {proposer} runs {proposed_with}; "
+            f"if {name} cannot read this job's settings, it must upgrade p2pfl before it can approve"
+            for name in awaited
+            if is_older(self.releases.get(name, ""), proposed_with)
+        ]
 
     def removal_warning(self) -> str:
         """Return what the others say, if all who answer refuse this member; else an empty text."""

@@ -62,6 +62,7 @@ class JobView:
         queued_behind: the id of the job that `p2pfl run --follow` has to finish before this member signs; else empty.
         script: the `output` folder and `exit_code` of the script that `p2pfl run --follow` has started; else None.
         script_failure: how that script has failed although the job is done; else empty.
+        upgrade_notes: a line for each linked member that has not answered, and runs an older release than the proposer.
     """
 
     id: str
@@ -93,6 +94,7 @@ class JobView:
     queued_behind: str = ""
     script: ScriptRun | None = None
     script_failure: str = ""
+    upgrade_notes: tuple[str, ...] = ()
 
     def receiving(self, me: str) -> set[str]:
         """Return the members that are known to be still receiving the files of a job that waits for answers."""
@@ -164,6 +166,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     folder = JobFolder.of(file.home, job.id).path
     owes_signature = status.state is State.SIGNING and me in status.waits_for
     script = script_run(file, job)
+    unanswered = status.waits_for if status.state is State.WAITING else ()
     return JobView(
         id=job.id,
         kind=proposal.kind,
@@ -194,6 +197,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         queued_behind=queued_behind(file, job) if owes_signature else "",
         script=script,
         script_failure=script.failure if script and is_done and not JobFolder(folder).is_cleaned else "",
+        upgrade_notes=tuple(peer.upgrade_notes(job.proposer, unanswered)),
     )
 
 

@@ -572,7 +572,10 @@ def kind_named(name: str) -> Kind[Any]:
         InvalidConfig: this release does not know the kind, or its add-on is not installed.
     """
     if name not in _KINDS:
-        raise InvalidConfig(f"kind: {name!r} is not known to this release; the kinds are {', '.join(_KINDS)}")
+        kinds = ", ".join(_KINDS)
+        raise InvalidConfig(
+            f"kind: {name!r} is not known to this release; the kinds are {kinds}; for a newer kind, upgrade p2pfl"
+        )
     family, module = _KINDS[name]
     kind: Kind[Any] = _load(module, f"a {family.value}").KIND
     return kind

@@ -1,6 +1,6 @@
 """Decides where spectral extrapolation is a script's default, and in which form.
 
-It is laid over the default of `drift.py`. So wherever it gives way, a job has the algorithm that release 0.8.0 chose.
+It is laid over the default of `drift.py`. So wherever it gives way, a job has the algorithm that is chosen there.
 """
 
 from collections.abc import Collection, Mapping
