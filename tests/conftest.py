@@ -1,5 +1,6 @@
 """What holds for every test."""
 
+import atexit
 import gc
 import os
 import shutil
@@ -65,6 +66,12 @@ def pytest_runtest_teardown():
             module._due.popitem()[1].stop()
 
 
+def pytest_unconfigure():
+    """Keep a test's script from setting the exit code of pytest."""
+    if module := sys.modules.get("p2pfl.script.stops"):
+        atexit.unregister(module._fail)
+
+
 def _seed_torch(name):
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(zlib.crc32(name.encode()))
@@ -82,7 +89,9 @@ def _seed_for_test(request):
 
 
 @pytest.fixture(autouse=True)
-def _nothing_allowed():
+def _allowed_kinds(request):
+    if kinds := [kind for mark in request.node.iter_markers("allow") for kind in mark.args]:
+        os.environ["P2PFL_ALLOW"] = ",".join(kinds)
     yield
     os.environ.pop("P2PFL_ALLOW", None)
 

@@ -53,7 +53,6 @@ NAMES = (
     "pooled_fit",
     "script_passing",
     "script_round",
-    "lost_averages",
     "script_mistakes",
     "own_statistics",
 )

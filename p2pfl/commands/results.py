@@ -302,7 +302,12 @@ def export(
     ] = False,
     *,
     unfinished: Annotated[
-        bool, typer.Option("--unfinished", help="If the job has failed or was stopped, write its last average.")
+        bool,
+        typer.Option(
+            "--unfinished",
+            help="If the job has failed or was stopped, write its last average. Also takes a script's result "
+            "that p2pfl finds unusable.",
+        ),
     ] = False,
     best: Annotated[
         bool,
@@ -319,7 +324,7 @@ def export(
     ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
-    from p2pfl.models.opening import open_model, was_stopped
+    from p2pfl.models.opening import open_model, verify_usable, was_stopped
 
     job = job or newest_training(run, ("done", "failed") if unfinished else ("done",))
     handle = chosen_job(run, job)
@@ -331,6 +336,8 @@ def export(
         raise InvalidConfig("--passport is for the model that a job's members name; remove it, or --own-statistics")
     if handle is None and not (unfinished or finetuned or best):
         unfinished = was_stopped(run, member)
+    if not unfinished:
+        verify_usable(run, handle, member)
     model = with_warning(
         open_model(
             run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best, own_statistics=own_statistics

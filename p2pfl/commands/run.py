@@ -422,6 +422,7 @@ def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -
 
 def _show(context: typer.Context, result: "Result", folder: Path, settings: "TrialSettings") -> None:
     from p2pfl.node.disk.run_files import MODEL_FILE
+    from p2pfl.script.stops import error_for
     from p2pfl.trial.report import PLOT_FILE, table_lines
 
     say("")
@@ -440,6 +441,8 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
             "results": [", ".join(str(folder / name) for name in files)],
         }
     )
+    if faults := [each for each in result.mistakes if each.outcome == "stopped"]:
+        raise error_for(faults[0])
     _show_next(folder, settings, result.losing_sites)
 
 

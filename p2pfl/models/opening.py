@@ -84,6 +84,19 @@ def was_stopped(run: Path, member: str | None) -> bool:
     return choose_peer(open_run(run), member).outcome.kind == "stopped"
 
 
+def verify_usable(run: Path, job: "JobHandle | None", member: str | None) -> None:
+    """Raise `InvalidConfig` if this is a script's training whose model must not be deployed."""
+    if _family(run, job) is not Family.TRAINING:
+        return
+    from p2pfl.node.jobs.training.result_fault import result_fault
+    from p2pfl.report.run_folder import open_run
+    from p2pfl.report.trained_model import choose_peer
+
+    opened = open_run(training_folder(run, job))
+    if fault := result_fault(choose_peer(opened, member).home.run_path, opened.charter):
+        raise InvalidConfig(f"{fault.text}; to write this model all the same, add --unfinished")
+
+
 def training_folder(run: Path, job: "JobHandle | None", *, unfinished: bool = False) -> Path:
     """Return the folder of a training: that of `job`, or without a job `run` itself.
 

@@ -54,9 +54,12 @@ class EndReport:
         if self._link is None or not self.has_result:
             return
         has_saved = None
-        if self.check is not None and (self.is_repeat or self.has_open_pass):
+        if self.check is not None:
             self.check.run()
-            has_saved = self.check.has_saved_result
+            if self.check.has_only_local:  # The corrected script repeats the last step, and saves the result.
+                return
+            if self.is_repeat or self.has_open_pass:
+                has_saved = self.check.has_saved_result
         # The check knows neither a trainer's files, nor a remote script's earlier ones, nor every format.
         if has_saved is None and self._earlier_files:
             has_saved = not _output_files() <= self._earlier_files

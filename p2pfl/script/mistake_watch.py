@@ -1,4 +1,4 @@
-"""Shows each step of a script's loop to the detectors of mistakes, and gives each warning once."""
+"""Shows each step of a script's loop to the detectors of mistakes, and reports each kind once."""
 
 import math
 import os
@@ -14,25 +14,31 @@ from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.jobs.training.script.messages import Request, Train, TrainAnswer
 from p2pfl.script.arrays.weights import ArrayWeights
 from p2pfl.script.links.opening import FOLDER
-from p2pfl.script.links.peer_link import Link, Terms
+from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.far_statistics import FarStatistics
 from p2pfl.script.mistakes.forgotten_best import forgotten_best
-from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, overwrite_warning
-from p2pfl.script.mistakes.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch, Samples
+from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys, lost_pretraining, replaced_constants
 from p2pfl.script.mistakes.read_ahead import ReadAheadWatch
-from p2pfl.script.mistakes.resonance import ResonanceWatch, without_outer_momentum
-from p2pfl.script.mistakes.samples import frozen_keys, samples_of, step_counter
+from p2pfl.script.mistakes.samples import Samples, frozen_keys, samples_of, step_counter
 from p2pfl.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
 from p2pfl.script.mistakes.skipped_batches import NO_BATCH_LEFT, OTHER_ORDER, SHIFTED_END, SkipWatch, order_of
-from p2pfl.script.mistakes.unchanged import NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, has_zero_rate, is_unchanged
+from p2pfl.script.mistakes.unchanged import (
+    NO_LONGER_CHANGED,
+    UNCHANGED,
+    ZERO_RATE,
+    has_zero_rate,
+    is_unchanged,
+    may_pause,
+)
 from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_output, own_role
+from p2pfl.script.stops import fail_at_exit, stop
 from p2pfl.script.warning import Mistake, some, warn
 
 if TYPE_CHECKING:
@@ -93,7 +99,6 @@ class MistakeWatch:
         self._key_of_name = key_of_name
         self._is_first_rank = is_first_rank
         self._given: set[str] = set()
-        self._progress = ProgressWatch()
         self._folder = WorkingFolder()
         self._uses_output = False
         self._own: Samples | None = self._samples()
@@ -109,10 +114,10 @@ class MistakeWatch:
         self._never_changed = names
         self._rounds_with_change = 0
         self._steps_before = 0
+        self._has_had_round = False
         self._began_with_zero_rate = False
         self.end_check: EndCheck | None = None
-        self._schedules: ScheduleLengths | None = None
-        self._resonance: ResonanceWatch | None = None
+        self._schedules = ScheduleLengths(weights.keep)
         self._stale: StaleCopyWatch | None = None
         self._read_ahead: ReadAheadWatch | None = None
         self._skip: SkipWatch | None = None
@@ -184,6 +189,11 @@ class MistakeWatch:
                 self._stale = StaleCopyWatch(self._weights, self._own, initial, terms.initial)
         self._look_at_folder()
 
+    def note_restored(self) -> None:
+        """Note that `keep` has got the states of this member's last round."""
+        self._has_had_round = True
+        self._schedules.note_restored()
+
     def note_request(self, request: Request, *, is_global: bool) -> None:
         """Note a request whose tensors are in the model. `is_global` applies to a request to train."""
         self._look_at_folder()
@@ -196,13 +206,10 @@ class MistakeWatch:
             self._steps_before = step_counter(self._weights.model, self._trained)
             if self._copies is not None:
                 self._copies.begin_round(request.round)
-            self._schedules = self._schedules or ScheduleLengths(self._weights.keep)
         if self.end_check is None:
             return
         if isinstance(request, Train):
             self.end_check.begin_round(request.round, is_global=is_global)
-            training = self._terms.charter.training
-            self._resonance = ResonanceWatch(self._weights, training) if without_outer_momentum(training) else None
         else:
             self.end_check.note_evaluated()
 
@@ -229,7 +236,7 @@ class MistakeWatch:
             if self._keep is not None and self._jumps is not None and self._outside is not None:
                 watches.enter_context(self._keep.round())
                 watches.enter_context(self._jumps.round(round))
-                watches.enter_context(self._outside.round(self._warn, has_trainer=self._has_trainer))
+                watches.enter_context(self._outside.round(self._report, has_trainer=self._has_trainer))
             with self._weights.watch_round(round):
                 yield
 
@@ -288,8 +295,8 @@ class MistakeWatch:
     def compare_schedules(self) -> None:
         """Note the end of a pass in a loop without `total_steps`."""
         rounds = self._terms.charter.training.rounds
-        if self._is_first_rank and self._schedules is not None and (mistake := self._schedules.after_pass(rounds)):
-            self._warn(mistake)
+        if self._is_first_rank and (finding := self._schedules.after_pass(rounds)):
+            self._report(*finding)
 
     def note_trained(self, request: Train, answer: TrainAnswer) -> None:
         """Note the end of a round, and give its answer the `most_steps`."""
@@ -304,30 +311,19 @@ class MistakeWatch:
         else:
             self._rounds_with_change += 1
             self._warn_of_replaced_arrays(request, answer)
+        self._has_had_round = True
         is_last = request.round == self._terms.charter.training.rounds - 1
         if self._copies is not None and (mistake := self._copies.end_round(is_last=is_last)):
             self._warn(mistake)
-        if self._stale is not None and (mistake := self._stale.end_round(is_last=is_last)):
-            self._warn(mistake)
-        if self._resonance is not None and (mistake := self._resonance.end_round()):
-            self._warn(mistake)
-        self._progress.note_round(request.round, request.trained_from, answer.tensors, untrained)
-        # The same fault may have shown during the round already, in a torch model's jump or in an unread pytree.
-        during = self._weights if isinstance(self._weights, ArrayWeights) else self._jumps
-        if self._progress.trains_alone and not (during is not None and during.has_warned):
-            self._warn(TRAINS_ALONE.format(round=round_text(request.round)))
+        if self._stale is not None and (finding := self._stale.end_round(is_last=is_last)):
+            self._report(*finding)
 
-    def end_loop(self, link: Link, last_model: Mapping[str, RawTensor]) -> None:
+    def end_loop(self) -> None:
         """Note that the model has the last average."""
         self._open_round = None
         self._has_ended = True
         if self.end_check is not None:
             self.end_check.note_result()
-        training = self._terms.charter.training
-        if training.patience is not None or training.monitor is not None:
-            return  # Early stopping goes back to an earlier model on purpose.
-        if last_model and self._progress.has_fallen_back(link.initial_model(), last_model):
-            self._warn(FALLEN_BACK)
 
     def expect_no_training(self) -> None:
         """Note that the script makes rounds without training, and has been told so."""
@@ -347,17 +343,25 @@ class MistakeWatch:
         if has_failed or not self._is_first_rank or self._has_trainer or self._has_ended:
             return
         if self._open_round is not None:
-            warn(LEFT_EARLY.format(round=round_text(self._open_round), rounds=self._terms.charter.training.rounds))
+            rounds = self._terms.charter.training.rounds
+            fail_at_exit(LEFT_EARLY.format(round=round_text(self._open_round), rounds=rounds))
         elif self._own is not None and differing_keys(self._own, self._samples()):
-            warn(NO_LOOP)
+            fail_at_exit(NO_LOOP)
 
     def _samples(self) -> Samples:
         return samples_of(self._weights.model, self._key_of_name.values(), SAMPLE_SIZE) if self._is_first_rank else {}
 
     def _tell_overwritten(self, own: Samples) -> None:
         given = self._samples()
-        if warning := overwrite_warning(own, given, self._constant, set(self._trained)):
-            warn(warning)
+        trained = set(self._trained)
+        # What only the script has frozen may have been trained since, and an evaluation takes all from the job.
+        fixed = {self._key_of_name[name] for name in self._terms.constants if self._terms.charter.training.rounds}
+        if mistake := replaced_constants(own, given, fixed, trained):
+            stop(mistake)
+        elif mistake := replaced_constants(own, given, self._constant, trained) or lost_pretraining(
+            own, given, trained
+        ):
+            warn(mistake)
         elif FOLDER in os.environ and self._terms.charter.training.rounds and differing_keys(own, given):
             sys.stderr.write(STARTS_FROM_JOB)
 
@@ -368,7 +372,8 @@ class MistakeWatch:
         if self._began_with_zero_rate == self._has_zero_rate():  # Otherwise a schedule only begins or ends at 0.
             unchanged = NO_LONGER_CHANGED if self._rounds_with_change else UNCHANGED
             mistake = ZERO_RATE if self._began_with_zero_rate else unchanged
-            self._warn(mistake.format(round=round_text(round)))
+            is_certain = not self._has_had_round and not may_pause(self._weights.keep)
+            self._report(mistake.format(round=round_text(round)), is_certain)
 
     def _warn_of_replaced_arrays(self, request: Train, answer: TrainAnswer) -> None:
         if not isinstance(self._weights, ArrayWeights) or not self._weights.is_trained_in_place:
@@ -388,6 +393,12 @@ class MistakeWatch:
             self._folder.look()
             if self._uses_output:
                 self.note_output()
+
+    def _report(self, mistake: Mistake, is_certain: bool = True) -> None:
+        if is_certain and mistake.kind not in self._given:
+            self._given.add(mistake.kind)
+            stop(mistake)
+        self._warn(mistake)
 
     def _warn(self, mistake: Mistake) -> None:
         if mistake.kind not in self._given:

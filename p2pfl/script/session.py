@@ -48,8 +48,8 @@ from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.role import is_rehearsal
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
-from p2pfl.script.stops import allowed_kinds, standing, verify_not_stopped
-from p2pfl.script.warning import show, warn
+from p2pfl.script.stops import allowed_kinds, begin_anew, raise_failure, reject_result, standing, verify_not_stopped
+from p2pfl.script.warning import Mistake, show, warn
 from p2pfl.script.window import IGNORES_WINDOW, Ranks, Window
 
 if TYPE_CHECKING:
@@ -82,7 +82,8 @@ class Session:
         own_statistics: bool = False,
         has_trainer: bool = False,
     ) -> None:
-        standing.stopped_by = None
+        begin_anew()
+        self._has_judged_result = False
         self._link = link
         self.weights = weights
         self._has_summed = has_summed
@@ -262,11 +263,15 @@ class Session:
             self.position.begin_last_pass()
             yield from self._discarded_rounds(self.training.rounds - 1)
         self._end_private()
+        fault = self._link.terms().fault
         last_model = self.load_result()
         self._statistics.tell_trial(self.evaluation, self._load, last_model)
         self.weights.note_result()
-        self.watch.end_loop(self._link, last_model)
+        self.watch.end_loop()
         self.evaluation.end(self._link)
+        if fault and not self._has_judged_result:  # A trainer's callback comes here again.
+            self._has_judged_result = True
+            reject_result(Mistake(fault[0], fault[1], fault[2]))
 
     def _repeated_last_step(self) -> Iterator[int]:
         """Yield the last round to a script that has joined after it, since only its own code can save the result."""
@@ -298,6 +303,11 @@ class Session:
             self.batches.begin_round(round, self.training, self.window)
             with self.watch.discarded_round(round):
                 yield round
+
+    def verify_result(self) -> None:
+        """At the loop's end, raise if the job's result is unusable, and no launcher would tell. A series goes on."""
+        if self._has_judged_result and self.terms.charter.series is None and self.terms.charter.privacy is None:
+            raise_failure()
 
     def verify_can_be_private(self) -> None:
         if self._has_trainer:
@@ -389,6 +399,7 @@ class Session:
             self.batches.restore(self.position.batch_places or ())
             if self._moments is not None:
                 self._moments.restore(stored)
+            self.watch.note_restored()
             request.kept = b""  # frees the memory
 
     def _apply_moments(self, request: Train) -> None:

@@ -7,22 +7,41 @@ from p2pfl.core.errors import InvalidConfig
 OF_PRIVACY = {"schedule-follows-metric"}
 """They void the job's epsilon, so nothing allows them."""
 WITHOUT_ROWS = OF_PRIVACY | {
-    "buffer-replaced",
+    "accountant-lost",
     "gradients-missed",
     "one-rank-joined",
     "parameters-outside-model",
     "schedule-length",
-    "weights-overwritten",
 }
 """No row can cause or prevent these. Only they stop a script that has joined a job with DP."""
 ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
+    "buffer-replaced",
+    "few-averages",
+    "frozen-again",
+    "gradient-shrunk",
     "gradients-not-cleared",
     "incomplete-keep",
     "input-far",
+    "left-early",
     "local-inputs",
+    "local-ranges",
     "long-update",
+    "model-unchanged",
+    "no-loop",
+    "optimizer-in-train-mode",
+    "optimizer-takes-back",
     "other-names",
     "place-lost",
+    "saves-local",
+    "shifted-pairs",
+    "stale-copy",
+    "stale-reference",
+    "trained-outside-model",
+    "trains-alone",
+    "untrained-result",
+    "weights-overwritten",
+    "worse-result",
+    "zero-learning-rate",
 }
 
 

@@ -4,13 +4,17 @@ Invariant: a script that has been stopped in a `join` sends nothing more, even i
 peer and the other members, it has crashed.
 """
 
+import atexit
+import ctypes
 import os
+import sys
 import threading
 from dataclasses import replace
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.script.privacy.rules import warn_of_data
+from p2pfl.script.role import own_role
 from p2pfl.script.stop_kinds import ALLOWABLE, OF_PRIVACY, WITHOUT_ROWS, verify_allowable
 from p2pfl.script.warning import record, warn
 
@@ -37,6 +41,15 @@ class _Standing(threading.local):
 
 
 standing = _Standing()
+_failures: dict[int, Mistake] = {}
+"""By thread, what has made its last `join` end without a right model."""
+os.register_at_fork(after_in_child=_failures.clear)
+
+
+def begin_anew() -> None:
+    """Note that this thread joins again, as a corrected cell of a notebook does."""
+    standing.stopped_by = None
+    _failures.pop(threading.get_ident(), None)
 
 
 def allow(*kinds: str) -> None:
@@ -72,15 +85,50 @@ def stop(mistake: Mistake) -> None:
     elif standing.only_warns:
         warn(mistake)
     else:
-        standing.stopped_by = mistake
+        standing.stopped_by = _failures[threading.get_ident()] = mistake
         record(replace(mistake, outcome="stopped"))
         raise error_for(mistake)
 
 
 def verify_not_stopped() -> None:
     """Raise the error again, which the script or a library has caught. Call it before anything is sent."""
-    if standing.stopped_by is not None and standing.stopped_by.kind not in allowed_kinds():
+    if standing.stopped_by is not None:
         raise error_for(standing.stopped_by)
+
+
+def fail_at_exit(mistake: Mistake) -> None:
+    """Record a mistake that shows when nothing is left to send. The script goes on, but its exit code will be 1."""
+    if mistake.kind in allowed_kinds():
+        warn(replace(mistake, outcome="allowed"))
+    elif standing.only_warns:
+        warn(mistake)
+    else:
+        _failures.setdefault(threading.get_ident(), mistake)
+        warn(replace(mistake, outcome="stopped"))
+
+
+def reject_result(mistake: Mistake) -> None:
+    """Do `fail_at_exit` for the job's result. A trial's copy only records it, so that the report can follow."""
+    if own_role() is None or mistake.kind in allowed_kinds():
+        fail_at_exit(mistake)
+    else:
+        record(replace(mistake, outcome="stopped"))
+
+
+def raise_failure() -> None:
+    """Raise now what would fail the exit, unless `p2pfl run` has started the script. A notebook never exits."""
+    if "p2pfl.script.runner" not in sys.orig_argv and (mistake := _failures.pop(threading.get_ident(), None)):
+        raise error_for(mistake)
+
+
+@atexit.register  # before the checks that import this module, and so it runs after them
+def _fail() -> None:
+    if _failures and getattr(sys, "last_value", None) is None:  # An uncaught error has set the code already.
+        sys.excepthook(ScriptStopped, error_for(_failures.popitem()[1]), None)
+        # Python ignores what an exit handler raises. This one of C runs after Python has closed the script's files.
+        library = ctypes.CDLL(None)
+        for function, argument in ((library._exit, 1), (library.fflush, 0)):  # The last one runs first.
+            library["__cxa_atexit"](function, ctypes.c_void_p(argument), None)
 
 
 def error_for(mistake: Mistake) -> ScriptStopped:

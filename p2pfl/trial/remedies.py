@@ -11,12 +11,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import Gain, gain_of
 from p2pfl.core.metrics import less_is_better
 from p2pfl.core.settings import merged, settings_from, validate
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import counted, printable
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.node.charter.noise_terms import ROUNDS_WITH_NOISE, script_steps
 from p2pfl.node.jobs.training.traffic import traffic_text
 from p2pfl.script.comparison import Comparison
-from p2pfl.script.mistakes.resonance import RESONATES, SAFE_STEPS, without_outer_momentum
 from p2pfl.trial.copies import Record
 from p2pfl.trial.settings import FEWEST_STEPS
 from p2pfl.trial.short_rounds import short_rounds
@@ -34,6 +34,10 @@ STILL_RISING = 0.1
 """The gain in the last quarter of the rounds, as a share of the gap. A guess."""
 SWING = 0.1
 """A curve swings if it falls twice by so much between two evaluations, on the scale of `CLEAR_GAP`. A guess."""
+SHORT_ROUND = 15
+"""After fewer steps, over a fifth of an optimizer's momentum of 0.9 is still that of the last round."""
+SAFE_STEPS = 20
+"""From so many steps in a round, an outer momentum is advised."""
 NEARLY_ALL = 0.9
 """The share of embeddings in the trained parameters. A guess."""
 
@@ -54,14 +58,22 @@ def advice_for(
     """Return what to try next. Only rows that are comparable show a gap."""
     if charter.budget is not None:  # The baselines lack the noise of member-level DP, which explains a gap.
         return []
-    if any(mistake.kind == RESONATES.kind for peer in peers for mistake in peer.mistakes):
-        change = without_outer_momentum(charter.training)
+    change = without_outer_momentum(charter.training)
+    may_resonate = change and any(peer.has_momentum and peer.round_steps < SHORT_ROUND for peer in peers)
+    if may_resonate and (_unsteadiness(rows) or _lagging_metric(rows, "centralized")):
         return [Advice("These rounds are too short for an outer momentum. Leave it out:", {"changes": [change]})]
     if is_comparable and sites:
         return _on_sites(charter, rows, sites, peers)
     if not is_comparable or not _lagging_metric(rows, "centralized"):
         return []
     return [*_on_gap(charter, rows, peers), *_fedavg(charter, rows, peers)]
+
+
+def without_outer_momentum(training: TrainingTerms) -> str:
+    """Return the setting that turns the job's outer momentum off; empty if it has none."""
+    option = training.traits.momentum_option
+    is_on = option and (training.options or {}).get(option, training.traits.has_global_momentum)
+    return f"training.options.{option}=0" if is_on else ""
 
 
 def site_gains(charter: Charter, sites: Mapping[str, Comparison]) -> dict[str, Gain]:

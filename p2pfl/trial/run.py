@@ -42,7 +42,6 @@ from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
 from p2pfl.script.inputs.uncovered import covering_notes
 from p2pfl.script.links.peer_link import read_terms
-from p2pfl.script.mistakes.resonance import RESONATES
 from p2pfl.script.role import Mode, Role
 from p2pfl.script.runner import command_for, with_hash_seed
 from p2pfl.script.warning import OF_PEER
@@ -163,11 +162,7 @@ class Trial:
             has_cost = self._is_private and any(first.record.curve.values())
             without_dp = self._run_without_dp() if has_cost and self._records("centralized") else None
             without_noise = self._run_without_noise(baselines, constant) if has_cost else []
-            try:
-                self._run_federation(federation)
-            except P2pflError:
-                self._tell_resonance()
-                raise
+            self._run_federation(federation)
         verify_trained(self._records("federated"))
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
@@ -216,12 +211,6 @@ class Trial:
         self._rounds = self._settings.rounds
         if self._settings.has_default_rounds and total_steps not in (None, self._rounds):
             self._tell(f"dividing the script's {total_steps} steps into {self._rounds} rounds; --rounds changes that")
-
-    def _tell_resonance(self) -> None:
-        """Name this likely cause of a failure, since no report follows."""
-        mistakes = (mistake for record in self._records("federated") for mistake in record.mistakes)
-        if line := next((mistake.line for mistake in mistakes if mistake.kind == RESONATES.kind), ""):
-            self._tell(f"warning: {line}")
 
     def _shared_files(self, first_join: int) -> SharedFiles:
         last = next(copy for copy in self._copies if copy.role.mode == "federated")  # It starts first, and leaves last.

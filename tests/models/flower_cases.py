@@ -12,7 +12,6 @@ from p2pfl.learning.flower_app import FlowerApp
 from p2pfl.learning.task import load_task
 from tests.models.joining import banks, rounds_that_add
 from tests.models.members import EXAMPLES
-from tests.script.linear_members import SIZE, Member, model_of_zeros, peer_with_others
 
 APP_AS_TASK = f"""
 import runpy, p2pfl
@@ -95,17 +94,3 @@ def test_a_reply_without_the_model_is_refused(reply, told):
 def test_an_app_with_a_client_fn_is_refused():
     with pytest.raises(InvalidConfig, match="has no function with @app"):
         FlowerApp(ClientApp(client_fn=lambda context: None), {}, {})
-
-
-def test_an_app_that_ignores_the_arrays_of_its_messages_is_reported():
-    app = ClientApp()
-    member = Member(0)
-    own = [np.zeros(SIZE)]
-
-    @app.train()
-    def train(message, context):
-        own[0] = member.trained(own[0])
-        return Message(RecordDict({"arrays": ArrayRecord(own), "m": MetricRecord()}), reply_to=message)
-
-    with pytest.warns(UserWarning, match="in round 3 the model jumped back"), peer_with_others(3).as_peer():
-        p2pfl.join_flower("bank", app, model_of_zeros())

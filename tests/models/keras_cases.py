@@ -68,22 +68,6 @@ def test_a_model_that_is_not_built_is_refused():
         weights_of(keras.Sequential([keras.layers.Dense(1)]), [])
 
 
-def test_a_script_that_sets_its_own_weights_in_each_round_is_reported():
-    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(16, use_bias=False, kernel_initializer="zeros")])
-    model.compile(keras.optimizers.SGD(0.001), "mse")
-    start = torch.nn.Sequential(torch.nn.ParameterDict({"kernel": torch.zeros(2, 16)}))
-    own = model.get_weights()
-    with (
-        pytest.warns(UserWarning, match="in round 3 the model jumped back"),
-        StandIn(start, 3, lambda _, trained: trained / 3).as_peer(),
-        p2pfl.join("bank", model) as federation,
-    ):
-        for _ in federation:
-            model.set_weights(own)
-            model.fit(INPUTS, np.ones((8, 16)), verbose=0)
-            own = model.get_weights()
-
-
 def line(optimizer):
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
     model.compile(optimizer, "mse")

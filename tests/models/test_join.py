@@ -129,6 +129,7 @@ def test_only_the_peers_user_can_reach_its_socket(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:.*has replaced this script's frozen")
+@pytest.mark.allow("weights-overwritten")
 def test_a_script_that_dies_is_followed_by_one_with_its_round_its_model_and_its_optimizer(tmp_path, act):
     first, results, seen = network(), [], []
     deep = tmp_path / ("long" * 30)  # longer than the address of a socket

@@ -23,6 +23,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script import frameworks
 from p2pfl.script.links import callback_states, peer_link
 from p2pfl.script.links.ranks import meeting
+from p2pfl.script.stops import ALLOWED_VARIABLE, allowed_kinds
 
 with_library = pytest.mark.filterwarnings(
     "ignore::DeprecationWarning",
@@ -148,6 +149,7 @@ def _charter(local_steps=2, shared_metrics=None, topology="groups", hints=None, 
         exempts_statistics=False,
         parameters=None,
         hints=hints,
+        series=None,
         privacy=None,
         is_script=True,
         is_private_script=False,
@@ -163,7 +165,10 @@ def run_ranks(path, size, function, *arguments):
     # No module of the tests: the server lacks pytest's path, and some packages install a `tests` of their own.
     context.set_forkserver_preload([frameworks.__name__, meeting.__name__, "torch._dynamo", "torch.distributed.fsdp"])
     (path / "store").unlink(missing_ok=True)
-    ranks = [context.Process(target=_rank, args=(path, rank, size, function, arguments)) for rank in range(size)]
+    allowed = allowed_kinds()
+    ranks = [
+        context.Process(target=_rank, args=(path, rank, size, allowed, function, arguments)) for rank in range(size)
+    ]
     try:
         for process in ranks:
             process.start()
@@ -175,7 +180,8 @@ def run_ranks(path, size, function, *arguments):
     return [(process.exitcode, (path / f"{rank}.txt").read_text()) for rank, process in enumerate(ranks)]
 
 
-def _rank(path, rank, size, function, arguments):
+def _rank(path, rank, size, allowed, function, arguments):
+    os.environ[ALLOWED_VARIABLE] = ",".join(allowed)
     os.chdir(path)
     os.dup2(os.open(f"{rank}.txt", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), sys.stderr.fileno())
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))

@@ -15,6 +15,7 @@ from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.mistakes import forgotten_best
 from p2pfl.script.mistakes.saves_log import logging_saves
+from p2pfl.script.stops import ScriptStopped
 from tests.script.stand_in import Crash, StandIn, run_ranks, verify_success
 
 
@@ -70,13 +71,13 @@ def test_a_copy_for_the_best_model_is_not_named(recwarn):
     assert not recwarn.list
 
 
-def test_a_frozen_copy_is_named_after_two_rounds(recwarn):
+def test_a_frozen_copy_stops_the_second_round():
     model = network(1)
     teacher = copy.deepcopy(model).requires_grad_(False)
-    with StandIn(network(0), 4).as_peer():
-        for round in p2pfl.join("bank", model):
+    with StandIn(network(0), 4).as_peer() as peer, pytest.raises(ScriptStopped, match="--allow stale-copy"):
+        for _ in p2pfl.join("bank", model):
             model.bias.data += 0.01 * teacher.bias
-            assert len(recwarn) == (round >= 2)
+    assert len(peer.answers) == 1
 
 
 def start_trainer(model, reference, **settings):
@@ -118,6 +119,7 @@ def adapters(seed, second_half):
     ("second_half", "is_precomputed", "told"),
     [(0.0, False, ""), (0.0, True, ""), (1.0, False, "without its adapters"), (1.0, True, "precomputed")],
 )
+@pytest.mark.allow("stale-reference")
 def test_a_reference_without_weights_is_named_if_the_job_starts_elsewhere(recwarn, second_half, is_precomputed, told):
     with StandIn(adapters(0, second_half), 4).as_peer():
         start_trainer(adapters(1, 0.0), None, precompute_ref_log_probs=is_precomputed).close(None)
@@ -125,6 +127,7 @@ def test_a_reference_without_weights_is_named_if_the_job_starts_elsewhere(recwar
 
 
 @pytest.mark.parametrize(("second_half", "warnings"), [(0.0, 0), (1.0, 1)])
+@pytest.mark.allow("stale-copy")
 def test_a_teacher_is_not_named_for_new_adapters(recwarn, second_half, warnings):
     model = adapters(1, 0.0)
     teacher = copy.deepcopy(model).eval()

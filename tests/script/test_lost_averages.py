@@ -9,6 +9,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.script.sharing.returned import Returned
+from p2pfl.script.stops import ScriptStopped
 from tests.script.stand_in import StandIn
 
 INPUTS = torch.linspace(-1, 1, 64).reshape(16, 4).cos()
@@ -41,6 +42,7 @@ def rounds_of(model, train, keep=(), rounds=3, average=halved):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
+@pytest.mark.allow("model-unchanged")
 def test_a_trainer_that_trains_a_copy_is_reported_once(dtype):
     model = network().to(dtype)
 
@@ -93,6 +95,7 @@ def train_through_copy(model, master, optimizer, steps):
         (False, 2, torch.float32, "does an optimizer or a checkpoint have a copy"),
     ],
 )
+@pytest.mark.allow("trains-alone")
 def test_an_optimizer_with_its_own_copy_is_reported(is_kept, steps, dtype, cause):
     model = network().to(dtype)
     master = [nn.Parameter(each.detach().to(torch.float32, copy=True)) for each in model.parameters()]
@@ -126,7 +129,7 @@ def test_a_script_that_loads_its_own_checkpoint_is_reported():
         step(model.parameters())
         saved.update(copy.deepcopy(model.state_dict()))
 
-    with pytest.warns(UserWarning, match="in round 2 the model jumped back"):
+    with pytest.raises(ScriptStopped, match="in round 2 the model jumped back"):
         rounds_of(model, train)
 
 

@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.script.code_digests import code_digests
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.mistakes.shared_folder import WorkingFolder
+from p2pfl.script.stops import ScriptStopped
 from tests.script.stand_in import StandIn
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -104,7 +105,7 @@ def test_the_steps_of_a_loop_without_batches_are_counted(changes, most_steps):
 
 
 def test_an_idle_member_reads_what_it_does_to_the_others():
-    with joined(network()) as federation, pytest.warns(UserWarning, match="shrinks the others'.*evaluation job"):
+    with joined(network()) as federation, pytest.raises(ScriptStopped, match=r"shrinks the others'.*evaluation job"):
         list(federation)
 
 
@@ -130,7 +131,7 @@ def test_training_without_the_loop_warns():
 def test_frozen_weights_that_are_overwritten_are_named():
     model = network(1)
     model[0].requires_grad_(False)
-    with pytest.warns(UserWarning, match=r"frozen or constant 0\.weight, 0\.bias by"):
+    with pytest.raises(ScriptStopped, match=r"frozen or constant 0\.weight, 0\.bias by"):
         checkpoints_of(model)
 
 
@@ -196,10 +197,9 @@ def train_by(actions, rounds):
 
 
 @pytest.mark.parametrize(("actions", "rounds"), [("bsbs", 2), ("bs", 6), ("nbsbsbsbs", 1), ("bbsbbs", 2)])
-def test_gradients_that_are_not_cleared_are_told_once(actions, rounds):
-    with pytest.warns(UserWarning, match="zero_grad") as caught:
+def test_gradients_that_are_not_cleared_stop_the_script(actions, rounds):
+    with pytest.raises(ScriptStopped, match="zero_grad"):
         train_by(actions, rounds)
-    assert [each.filename for each in caught] == [__file__]
 
 
 @pytest.mark.parametrize("actions", ["nbsp", "bsz", "bbbbbsn", "nbbsb", "nbsbs", "gsgs"])
@@ -225,7 +225,7 @@ def rounds_from(initial, model):
 
 def test_the_unused_copy_of_a_new_head_may_differ_but_not_the_base():
     rounds_from(with_saved_head(0, 0), with_saved_head(0, 1))
-    with pytest.warns(UserWarning, match=r"frozen or constant base\.weight, base\.bias by"):
+    with pytest.raises(ScriptStopped, match=r"frozen or constant base\.weight, base\.bias by"):
         rounds_from(with_saved_head(0, 0), with_saved_head(1, 1))
 
 
@@ -233,5 +233,5 @@ def test_an_original_module_without_a_trained_copy_is_part_of_the_base():
     models = [with_saved_head(0, seed) for seed in (0, 1)]
     for model in models:
         model["adapter"] = model["classifier"].pop("modules_to_save")
-    with pytest.warns(UserWarning, match=r"frozen or constant classifier\.original_module\.weight"):
+    with pytest.raises(ScriptStopped, match=r"frozen or constant classifier\.original_module\.weight"):
         rounds_from(*models)

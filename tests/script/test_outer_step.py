@@ -24,6 +24,7 @@ from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.links import opening, peer_link
 from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.remote import link as remote
+from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.torch_weights import TorchWeights
 from tests.models.joining import banks
 from tests.script.pipes import Pipes
@@ -306,6 +307,7 @@ def test_pruning_and_clamping_between_a_trainers_rounds_bring_no_warning(new_job
 
 
 @pytest.mark.parametrize("bound", [0.4, 9])
+@pytest.mark.allow("trains-alone")
 def test_a_trainer_that_goes_back_to_its_own_weights_is_warned_even_if_it_clamps_them(new_job, bound):
     with pytest.warns(p2pfl.ScriptWarning) as given:
         between_a_trainers_rounds(new_job().folder, lambda weight, own: weight.copy_(own.clamp(-bound, bound)))
@@ -408,7 +410,7 @@ def test_copies_of_the_average_and_of_the_start_bring_no_warning(new_job):
     assert federation._session.watch.end_check.has_saved_result
 
 
-def test_a_script_that_goes_back_to_its_own_weights_after_step_is_still_warned(new_job):
+def test_a_script_that_goes_back_to_its_own_weights_after_step_is_stopped(new_job):
     def script():
         for _ in (federation := p2pfl.join(new_job("fedavgm").folder, model)):
             for _ in range(2):
@@ -418,7 +420,7 @@ def test_a_script_that_goes_back_to_its_own_weights_after_step_is_still_warned(n
                 model.load_state_dict(own)
 
     model = network()
-    with pytest.warns(UserWarning, match="in round 2 the model jumped back"):
+    with pytest.raises(ScriptStopped, match="in round 2 the model jumped back"):
         script()
 
 

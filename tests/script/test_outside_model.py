@@ -11,6 +11,7 @@ from torch.optim import SGD
 import p2pfl
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.frameworks import as_one_model
+from p2pfl.script.stops import ScriptStopped
 from tests.script.small_loop import INPUTS, network, own_folder, peer_of, train  # noqa: F401
 
 
@@ -37,6 +38,7 @@ def of_both(model, head):
 
 
 @pytest.mark.parametrize("keeps_head", [False, True])
+@pytest.mark.allow("trained-outside-model")
 def test_a_head_in_a_kept_optimizer_is_named_after_one_round(keeps_head):
     optimizer = of_both(model := network(), head := nn.Linear(2, 5))
     with named() as caught:
@@ -45,6 +47,7 @@ def test_a_head_in_a_kept_optimizer_is_named_after_one_round(keeps_head):
 
 
 @pytest.mark.parametrize("way", ["own optimizer", "new optimizer in each round", "later group"])
+@pytest.mark.allow("trained-outside-model")
 def test_a_head_is_named_once_whichever_optimizer_trains_it(way):
     model, head = network(), nn.Linear(2, 5)
     first, second = SGD(model.parameters(), 0.01), SGD(head.parameters(), 0.01)
@@ -63,7 +66,7 @@ def test_a_head_is_named_once_whichever_optimizer_trains_it(way):
 
 def test_a_second_encoder_with_the_models_shapes_is_named():
     optimizer = of_both(model := network(), other := network())
-    with pytest.warns(p2pfl.ScriptWarning, match=r"shapes \[2, 3\], \[2\];"):
+    with pytest.raises(ScriptStopped, match=r"shapes \[2, 3\], \[2\];"):
         run(model, [optimizer], lambda: step((model(INPUTS) * other(INPUTS)).sum(), optimizer))
 
 
@@ -74,6 +77,7 @@ def test_the_advice_for_a_loop_averages_the_head():
 
 
 @pytest.mark.parametrize("is_attached", [False, True])
+@pytest.mark.allow("trained-outside-model")
 def test_a_trainer_is_told_to_attach_the_head(is_attached):
     optimizer = of_both(model := nn.Sequential(network()), head := nn.Linear(2, 5))
     if is_attached:

@@ -30,6 +30,7 @@ from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.links.alone.plan import plan_for
 from p2pfl.script.links.peer_link import PeerLink, read_terms
 from p2pfl.script.links.ranks.link import RanksLink
+from p2pfl.script.stops import ScriptStopped
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.script.stand_in import Crash, StandIn
 
@@ -295,12 +296,12 @@ def test_private_needs_a_job_with_dp_unless_that_only_evaluates():
         federation.private(rows(), cross_entropy)
 
 
-def test_a_schedule_that_follows_a_metric_is_warned_of(peer):
+def test_a_schedule_that_follows_a_metric_stops_the_script(peer):
     model = new_model()
     schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD(model.parameters()))
     with (
         p2pfl.join(peer.folder, model, keep=[schedule]) as federation,
-        pytest.warns(UserWarning, match="fixed schedule"),
+        pytest.raises(ScriptStopped, match="fixed schedule"),
     ):
         federation.private(rows(), cross_entropy)
 

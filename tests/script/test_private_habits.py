@@ -12,6 +12,7 @@ from torch.nn.functional import cross_entropy
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.script.privacy.model_guard import ModelGuard
+from p2pfl.script.stops import ScriptStopped
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.script.stand_in import Crash
 
@@ -51,14 +52,13 @@ def test_zero_grad_before_the_step_costs_one_round_and_not_the_budget(peer, to_n
         train(peer, after_the_step)
 
 
-def test_accumulation_is_warned_of(peer):
-    with pytest.warns(UserWarning, match="instead of accumulating") as caught:
+def test_accumulation_stops_the_script(peer):
+    with pytest.raises(ScriptStopped, match="instead of accumulating"):
         train(peer, lambda optimizer, number: number % 2 and optimizer.step())
-    assert len(caught) == 1
 
 
-def test_a_parameter_outside_the_model_is_warned_of(peer):
-    with pytest.warns(UserWarning, match="outside the model"):
+def test_a_parameter_outside_the_model_stops_the_script(peer):
+    with pytest.raises(ScriptStopped, match="outside the model"):
         train(peer, others=[nn.Parameter(torch.ones(1))])
 
 

@@ -14,6 +14,7 @@ from p2pfl.node.disk.mistakes_file import MAX_CHARACTERS, MAX_OF_KIND, Mistake, 
 from p2pfl.script import warning
 from p2pfl.script.links import peer_link
 from p2pfl.script.links.opening import open_link
+from p2pfl.script.stops import ScriptStopped
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 from tests.script.stand_in import StandIn
 
@@ -46,7 +47,7 @@ def test_a_learning_rate_of_zero_is_not_blamed_on_a_copy():
     peer = StandIn(model, 2, lambda _, trained: trained)
     with (
         peer.as_peer(),
-        pytest.warns(ScriptWarning, match="because the learning rate is 0"),
+        pytest.raises(ScriptStopped, match="because the learning rate is 0"),
         join("a", model, keep=keep) as federation,
     ):
         list(federation)

@@ -180,8 +180,7 @@ def test_a_mean_in_a_buffer_is_not_replaced_silently(is_listed):
     with Pooling(model, 1, shares=False).as_peer() as peer:
         peer.constants = ["mean"] if is_listed else []
         model.mean[0] = summed(x=0.334)["x"]
-        told = "buffer mean differs"
-        with pytest.raises(InvalidConfig, match=told) if is_listed else pytest.warns(UserWarning, match=told):
+        with pytest.raises(InvalidConfig, match="buffer mean differs"):
             train()
         model.mean[0] = 1 + 1e-6
         train()

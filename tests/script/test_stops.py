@@ -1,10 +1,14 @@
 """How a mistake stops a script, and the ways around that."""
 
+import subprocess
+import sys
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import torch
+from torch.optim import lr_scheduler
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
@@ -12,9 +16,10 @@ from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, forget_stops, la
 from p2pfl.node.disk.run_files import STOPS_FILE
 from p2pfl.script import warning
 from p2pfl.script.links import peer_link
+from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.stops import ScriptStopped, stop
 from tests.script import stand_in
-from tests.script.small_loop import own_folder, peer_of, train, with_optimizer  # noqa: F401
+from tests.script.small_loop import network, own_folder, peer_of, train, with_optimizer  # noqa: F401
 
 BY_ROWS = Mistake("gradients-not-cleared", "it is odd", "mend it")
 BY_CODE = Mistake("schedule-length", "it is short", "mend it")
@@ -106,3 +111,71 @@ def test_the_record_forgets_a_stop_and_keeps_what_was_allowed(tmp_path):
     assert last_stop(tmp_path) == stopped
     forget_stops(tmp_path)
     assert read_mistakes(tmp_path) == [allowed]
+
+
+def test_a_short_schedule_stops_and_a_longer_one_is_not_undone_by_its_stored_state():
+    def script(length):
+        model, optimizer = with_optimizer()
+        schedule = lr_scheduler.CosineAnnealingLR(optimizer, length)
+        with peer.as_peer(), p2pfl.join("a", model, keep=[optimizer, schedule]) as federation:
+            for _ in federation:
+                train(model, optimizer)
+                federation.step()
+                schedule.step()
+
+    peer = peer_of(8)
+    with pytest.raises(ScriptStopped, match="ends after 2 rounds, but the job has 8"):
+        script(2)
+    script(8)
+    assert len(peer.answers) == 8
+
+
+def test_a_warm_up_from_zero_is_not_stopped():
+    optimizer = torch.optim.SGD((model := network()).parameters(), 0.1)
+    schedule = lr_scheduler.LambdaLR(optimizer, lambda epoch: epoch / 2)
+    with peer_of(3).as_peer() as peer, pytest.warns(p2pfl.ScriptWarning, match="the learning rate is 0"):
+        for _ in (federation := p2pfl.join("a", model, keep=[optimizer, schedule])):
+            train(model, optimizer)
+            federation.step()
+            schedule.step()
+    assert len(peer.answers) == 3
+
+
+def test_without_a_launcher_the_end_of_the_loop_raises_what_is_wrong_with_the_result(monkeypatch):
+    peer = peer_of(2)
+    terms = replace(peer.terms(), fault=["untrained-result", "it is untrained", "train again"])
+    monkeypatch.setattr(peer, "terms", lambda: terms)
+    with pytest.warns(p2pfl.ScriptWarning), pytest.raises(ScriptStopped, match="--allow untrained-result"):
+        run_with(peer, lambda: None)
+    assert len(peer.answers) == 2
+
+
+LATE = """
+import atexit, p2pfl
+from p2pfl.script.stops import Mistake, fail_at_exit
+atexit.register(fail_at_exit, Mistake("saves-local", "it is local", ""))
+file = open("unclosed.txt", "w")
+file.write("whole")
+"""
+
+
+@pytest.mark.parametrize(("allowed", "code"), [("", 1), ("saves-local", 0)])
+def test_a_finding_in_an_exit_handler_sets_the_exit_code_and_the_files_stay(tmp_path, monkeypatch, allowed, code):
+    monkeypatch.setenv("P2PFL_ALLOW", allowed)
+    ended = subprocess.run([sys.executable, "-c", LATE], capture_output=True, text=True, check=False)
+    assert (ended.returncode, "--allow saves-local" in ended.stderr) == (code, bool(code))
+    assert (tmp_path / "unclosed.txt").read_text() == "whole"
+
+
+@pytest.mark.parametrize(("saves_result", "outcome"), [(False, "stopped"), (True, "warned")])
+def test_local_weights_fail_the_script_unless_a_file_has_a_global_model(records, saves_result, outcome):
+    model, optimizer = with_optimizer()
+    with peer_of(2).as_peer():
+        for _ in p2pfl.join("a", model, keep=[optimizer]):
+            train(model, optimizer)
+            torch.save(model.state_dict(), "last.pt")
+    if saves_result:
+        torch.save(model.state_dict(), "model.pt")
+    with pytest.warns(p2pfl.ScriptWarning, match="last.pt"):
+        check_last_join()
+    assert [each.outcome for each in records] == [outcome]

@@ -22,6 +22,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script.callbacks.evaluation import default_evaluate, plain_metrics
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.frameworks import weights_of
+from p2pfl.script.stops import ScriptStopped
 from tests.script.stand_in import Crash, StandIn
 
 pytestmark = pytest.mark.filterwarnings(
@@ -432,7 +433,7 @@ def test_the_checkpoint_of_lightnings_requeue_is_named(lightning, tmp_path, monk
 
 
 @pytest.mark.long
-def test_opacus_without_its_accountant_is_warned_after_a_restart():
+def test_opacus_without_its_accountant_is_stopped_after_a_restart():
     opacus = pytest.importorskip("opacus")
     model = nn.Linear(2, 1)
     settings = {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "expected_batch_size": 4}
@@ -443,7 +444,7 @@ def test_opacus_without_its_accountant_is_warned_after_a_restart():
         weights.restore(b"".join(weights.kept_state()))
 
     restart([optimizer, opacus.accountants.RDPAccountant()])
-    with pytest.warns(UserWarning, match="epsilon is too low"):
+    with pytest.raises(ScriptStopped, match="epsilon is too low"):
         restart([optimizer])
 
 

@@ -6,6 +6,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
+from p2pfl.script.stops import ScriptStopped
 from tests.script.stand_in import Crash, StandIn, with_library
 
 ROWS = [{"x": torch.ones(2)}] * 2
@@ -97,6 +98,6 @@ def test_a_restart_does_not_change_the_result(train, tmp_path, monkeypatch):
         torch.testing.assert_close(after_restart(train, crash_before), steady.state_dict(), rtol=0, atol=0)
 
 
-def test_a_loop_over_its_own_range_is_warned():
-    with pytest.warns(UserWarning, match="trained before the restart are frozen now"):
+def test_a_loop_over_its_own_range_is_stopped():
+    with pytest.raises(ScriptStopped, match="trained before the restart are frozen now"):
         after_restart(lambda model: own_loop(model, lambda federation: range(federation.steps_done, 4)), 2)

@@ -13,7 +13,6 @@ from p2pfl.commands import run
 from p2pfl.core.settings import merged
 from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.script.comparison import Comparison
-from p2pfl.script.mistakes.resonance import RESONATES
 from p2pfl.script.trial.batch_loop import batch_loop
 from p2pfl.script.trial.layers import embedding_share, has_pretrained_norm
 from p2pfl.trial.copies import Record
@@ -81,7 +80,7 @@ def short(rounds, *changes):
         (rows(last=0.89), SPECTRAL, []),
         (
             rows(),
-            {"training": {"algorithm": "fedadam"}, "record": {"mistakes": [RESONATES]}},
+            {"training": {"algorithm": "fedadam"}, "record": {"has_momentum": True, "steps_by_round": [5]}},
             [{"changes": ["training.options.beta1=0"]}],
         ),
         (rows(last=0.89), {}, []),

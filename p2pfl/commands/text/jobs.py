@@ -46,7 +46,7 @@ TITLE_SHOWN = 40
 _MISTAKE_LINES = {
     "warned": "WARNING on your script: {line}",
     "allowed": "WARNING on your script (you have allowed {kind}): {line}",
-    "stopped": "ERROR in your script ({kind}): {line}",
+    "stopped": "ERROR {kind}: {line}",
 }
 
 
@@ -157,7 +157,7 @@ def _line_status(consortium: Consortium, line: ListedJob) -> str:
 
 def _status(consortium: Consortium, view: JobView) -> str:
     if stops := [each for each in view.mistakes if each.outcome == "stopped"]:
-        return f"ERROR in your script ({stops[-1].kind}); {_progress(consortium, view)}"
+        return f"ERROR {stops[-1].kind}; {_progress(consortium, view)}"
     if view.passed_over:
         return "PASSED OVER by run --follow"
     if view.script_failure:

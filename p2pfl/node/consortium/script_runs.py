@@ -28,6 +28,13 @@ from p2pfl.node.jobs.kind import Family, family_of
 
 FOLLOW_FOLDER = "follow"
 RUN_FILE = "script-run.json"
+_CAUSES = {
+    "few-averages": "most rounds had no average",
+    "saves-local": "your script has saved local weights, and no global model",
+    "untrained-result": "its result here is the initial model",
+    "worse-result": "your held-out data finds its result worse than the initial model",
+}
+"""Notifications say these in place of the mistake's own text, which may quote data."""
 
 
 class ScriptRun(Settings):
@@ -39,6 +46,7 @@ class ScriptRun(Settings):
         is_running: whether it still runs.
         is_superseded: whether a person has since started a script for the job.
         is_unsaved: whether the last script has not got to save the result, in spite of code 0 or that person's start.
+        mistake: the kind of mistake for which it has failed; empty if p2pfl has found none.
     """
 
     output: str
@@ -46,12 +54,15 @@ class ScriptRun(Settings):
     is_running: bool = False
     is_superseded: bool = False
     is_unsaved: bool = False
+    mistake: str = ""
 
     @property
     def failure(self) -> str:
         """Why the files of a job that is done may be missing; empty if nothing says so."""
         if self.is_running or ((self.is_superseded or self.exit_code == 0) and not self.is_unsaved):
             return ""
+        if self.mistake in _CAUSES:
+            return f"{_CAUSES[self.mistake]}, so do not deploy your script's files"
         if self.exit_code == -signal.SIGKILL:
             return "your script was killed, as happens when memory runs out, and may not have saved the final model"
         if self.exit_code == 0:

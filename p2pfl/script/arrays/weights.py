@@ -61,7 +61,7 @@ class ArrayWeights:
         self._integer_keys: set[str] = set()
         """The keys of the arrays that the charter's model has as integers. These are never averaged."""
         self._average = _Average.READ
-        self.has_warned = False
+        self._has_warned = False
         self._is_assigned = False
         self._last_optimizer: Any = None
         self._has_warned_of_keep = False
@@ -157,8 +157,8 @@ class ArrayWeights:
         self._average = _Average.UNREAD
         with self._keras_fit.round(self._holder.value) if isinstance(self._holder, KerasModel) else nullcontext():
             yield
-        if self._average is _Average.REPLACED_UNREAD and not self.has_warned:
-            self.has_warned = True
+        if self._average is _Average.REPLACED_UNREAD and not self._has_warned:
+            self._has_warned = True
             warn(AVERAGE_NOT_TAKEN.format(round=round_text(round)))
         if isinstance(self._holder, KerasModel):
             self._warn_unless_kept(getattr(self._holder.value, "optimizer", None))

@@ -12,12 +12,12 @@ from torch import nn
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import tensor_of
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys
-from p2pfl.script.mistakes.progress_watch import Samples
-from p2pfl.script.mistakes.samples import arrays_of, samples_of
+from p2pfl.script.mistakes.samples import Samples, arrays_of, samples_of
 from p2pfl.script.mistakes.stale_copy import is_copy, is_random_half, samples_of_initial
 from p2pfl.script.model.shards import copy_into
 from p2pfl.script.session import Session
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 STALE_REFERENCE = Mistake(
     "stale-reference",
@@ -51,11 +51,11 @@ def renew_references(session: Session, trainer: Any) -> None:
     elif copies:
         load(session.initial_model())
     if session.is_first_rank and getattr(trainer, "beta", None) != 0:  # With 0, GRPO needs no reference.
-        _warn_if_fixed(session, trainer, own, has_copy=bool(copies))
+        _stop_if_fixed(session, trainer, own, has_copy=bool(copies))
 
 
-def _warn_if_fixed(session: Session, trainer: Any, own: Samples, *, has_copy: bool) -> None:
-    """Warn of a reference that has no weights to replace."""
+def _stop_if_fixed(session: Session, trainer: Any, own: Samples, *, has_copy: bool) -> None:
+    """Stop for a reference that has no weights to replace."""
     has_none = getattr(trainer, "ref_model", ...) is None
     keys = [key for key in own if not is_random_half(key)]
     if getattr(trainer.args, "precompute_ref_log_probs", False) and (has_none or has_copy):
@@ -67,4 +67,4 @@ def _warn_if_fixed(session: Session, trainer: Any, own: Samples, *, has_copy: bo
     else:
         return
     if keys and differing_keys(own, samples_of_initial(session.weights.model, session.initial_model(), keys)):
-        warn(STALE_REFERENCE.format(what=what, step=step))
+        stop(STALE_REFERENCE.format(what=what, step=step))

@@ -194,9 +194,9 @@ class Follower:
                 ended = run_job(self._config, job, self._script, self._arguments, self._tell, gives_way)
             except InvalidConfig as error:  # The follower stays up, since only then is the member notified.
                 ended = Exit(1, str(error))
-            # An operator's command passes no error on, and another start would only be stopped again.
-            if ended.code and not ended.error and (mistake := last_stop(self._folder(job).path / RUN_FOLDER)):
-                ended = Exit(ended.code, str(error_for(mistake)))
+            # An operator's command passes no error on, and perhaps no code. Another start would be stopped again.
+            if ended.code is not None and (mistake := last_stop(self._folder(job).path / RUN_FOLDER)):
+                ended = Exit(ended.code or 1, ended.error or str(error_for(mistake)))
             if not job.state.is_open:  # A script that ends earlier has not seen the result, whatever its code.
                 self._note_end(job, output, ended.code)
         return ended
@@ -209,7 +209,9 @@ class Follower:
         if stage in (Stage.SAVING, Stage.ENDED):  # Only the code tells of another rank's failure, or of a launcher's.
             write_stage(run, Stage.ENDED if code == 0 else Stage.SAVING)
         is_unsaved = code == 0 and stage in (Stage.TRAINING, Stage.REPEATING)
-        keep_run(self._consortium.file.home, job.id, ScriptRun(output=output, exit_code=code, is_unsaved=is_unsaved))
+        mistake = last_stop(run)
+        ended = ScriptRun(output=output, exit_code=code, is_unsaved=is_unsaved, mistake=mistake.kind if mistake else "")
+        keep_run(self._consortium.file.home, job.id, ended)
 
     def _run(self, job: JobHandle) -> None:
         code, error = self._run_script(job)

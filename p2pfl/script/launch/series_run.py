@@ -8,6 +8,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.jobs.training.result_fault import OF_RESULT
 from p2pfl.script.arguments import named_in
 from p2pfl.script.launch.child_process import POLL_SECONDS
 from p2pfl.script.launch.job_run import remaining, run_job
@@ -41,6 +42,11 @@ def run_series(
         time.sleep(POLL_SECONDS)
 
 
+def _has_unusable_result(job: JobHandle) -> bool:
+    stops = {each.kind for each in job.view().mistakes if each.outcome == "stopped"}
+    return bool(stops) and stops <= OF_RESULT
+
+
 def _run_job(
     config: Path, job: JobHandle, script: Script, arguments: Sequence[str], tell: Callable[[str], None]
 ) -> None:
@@ -52,5 +58,7 @@ def _run_job(
         )
     if job.state is not State.DONE:
         tell(f"job {job.id[:8]} has no result; the series goes on")
+    elif code and _has_unusable_result(job):
+        tell(f"job {job.id[:8]} has no usable model; the series goes on")
     elif code:
         raise RoundFailed(f"the script has failed after job {job.id[:8]} was done; mend it, and run this command again")

@@ -31,6 +31,7 @@ from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.own_result import lacks_baseline
 from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
@@ -94,6 +95,7 @@ class Terms:
         inputs: the content of the charter's list of inputs; empty if it has none.
         only_warns: whether the job has completed a round under a release before 0.11.0. No mistake then stops a
             script, since a correction amid the job may not fit what it has stored.
+        fault: once the job is done, the fields of its `result_fault`; empty if it has none.
     """
 
     charter_text: str
@@ -105,6 +107,7 @@ class Terms:
     base: dict[str, Hashed] = field(default_factory=dict)
     inputs: str = ""
     only_warns: bool = False
+    fault: list[str] = field(default_factory=list)
 
     @cached_property
     def charter(self) -> Charter:
@@ -261,6 +264,7 @@ class PeerLink:
         self._peer = peer
         self._run = peer.home().run_path
         self._channel: Channel | None = None
+        self._is_done = False
         self._has_told_of_waiting = False
         self._has_told_of_end = False
         self._statistics: OwnStatisticsFiles | None = None
@@ -274,7 +278,10 @@ class PeerLink:
             InvalidConfig: the charter or its initial model cannot be read.
         """
         home = self._peer.home()
-        return replace(read_terms(home.charter_path), only_warns=_has_earlier_rounds(home.run_path))
+        terms = read_terms(home.charter_path)
+        fault = result_fault(home.run_path, terms.charter) if self._is_done else None
+        fields = [] if fault is None else [fault.kind, fault.problem, fault.advice]
+        return replace(terms, only_warns=_has_earlier_rounds(home.run_path), fault=fields)
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`.
@@ -318,7 +325,9 @@ class PeerLink:
         if self._channel is not None:  # More rounds follow, and so another end.
             self._has_told_of_end = False
         self._run = self._peer.home().run_path  # A new charter has another.
+        self._is_done = self._channel is None
         self._statistics = None
+        forget_stops(self._run)
         record_with(partial(add_mistake, self._run.absolute()))
         return self._channel is not None
 
@@ -330,7 +339,6 @@ class PeerLink:
         if isinstance(answer, Hello):
             if not _has_earlier_rounds(self._run):
                 write_quickly(self._run / STOPS_FILE, b"")
-            forget_stops(self._run)
             constants = {name: raw for name, raw in self._constants().items() if name not in answer.tensors}
             answer = replace(answer, constants=list(constants))
         try:

@@ -27,7 +27,8 @@ from p2pfl.script.optimizers.schedules import counters_in, is_schedule, marks_of
 from p2pfl.script.position import Next, must_repeat_step, next_action, step_number
 from p2pfl.script.role import own_role
 from p2pfl.script.session import Session
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 _TWICE = (
     "federation.step() is called twice in one pass of the loop over federation; call it once, or count batches in "
@@ -182,13 +183,14 @@ class Loop:
                 self._is_in_pass = False
                 self._session.watch.note_pass(is_under_way=False)
             if self._lifetime.is_closed:
-                return
+                break
             self._end_pass()
+        self._session.verify_result()
 
     def step(self) -> bool:
         self.steps.note_loop("steps")
         if self._frozen_since_restart():
-            warn(FROZEN_AGAIN)
+            stop(FROZEN_AGAIN)
         if self._is_in_pass and not self._awaits_step:
             raise InvalidConfig(_TWICE)
         self._decide_on_outer_step(is_in_step=True)

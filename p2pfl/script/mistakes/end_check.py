@@ -27,6 +27,7 @@ from p2pfl.script.mistakes.written_files import MAX_PATHS, WrittenFiles
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_output
+from p2pfl.script.stops import fail_at_exit
 from p2pfl.script.warning import Mistake, warn
 
 _ONLY_IF_GLOBAL = "validate, copy and save the model only after federation.step() has returned True"
@@ -93,6 +94,7 @@ class EndCheck:
     Attributes:
         has_restarted: whether the script's log shows a file or a completed round from an earlier start.
         has_saved_result: after `run`, whether a file has the job's result; None if no file has a known model.
+        has_only_local: after `run`, whether a file has local weights, and none has a global model.
     """
 
     def __init__(self, weights: Weights, keys: Sequence[str], *, checks_files: bool) -> None:
@@ -116,6 +118,7 @@ class EndCheck:
         self._steps = 0
         self._has_result = False
         self.has_saved_result: bool | None = None
+        self.has_only_local = False
         self._earlier_error = getattr(sys, "last_value", None)
         self.has_restarted = False
         self._log = SavesLog()
@@ -189,14 +192,15 @@ class EndCheck:
             self._files.stop()
 
     def run(self) -> None:
-        """Give the warnings once, unless the script has failed or left early."""
+        """Report once, unless the script has failed or left early."""
         self.stop()
         self._release()
         has_result, self._has_result = self._has_result, False
         if not has_result or getattr(sys, "last_value", None) is not self._earlier_error:
             return
         if self._files is not None and (mistake := self._mistake_in(self._files)):
-            warn(mistake)
+            report = fail_at_exit if self.has_only_local else warn
+            report(mistake)
         if self.has_saved_result is not False:  # Otherwise the next start must still recognize the earlier models.
             self._log.remove()
         if self._final and (model := self._models.get(self._final)) and model.kind is Kind.LOCAL:
@@ -215,12 +219,14 @@ class EndCheck:
                     holders[Kind.OTHER].append(_described(path, files.lines.get(path)))
         if any(holders.values()):
             self.has_saved_result = bool(holders[Kind.RESULT])
+        has_read_all = sum(sizes.values()) <= MAX_BYTES
         if local := holders[Kind.LOCAL]:
+            self.has_only_local = has_read_all and not (holders[Kind.GLOBAL] or holders[Kind.RESULT])
             more = f", like {counted(len(local) - 1, 'other file')}" if local[1:] else ""
             return SAVES_LOCAL.format(file=local[0], more=more)
         if others := holders[Kind.OTHER]:
             return SAVES_OTHER.format(file=others[0])
-        if holders[Kind.GLOBAL] and not holders[Kind.RESULT] and sum(sizes.values()) <= MAX_BYTES:
+        if holders[Kind.GLOBAL] and not holders[Kind.RESULT] and has_read_all:
             return RESULT_NOT_SAVED.format(file=holders[Kind.GLOBAL][0])
         return None
 

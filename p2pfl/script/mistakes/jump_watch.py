@@ -1,4 +1,4 @@
-"""Warns if a script's torch model jumps back to its weights from before the average. The member would train alone.
+"""Notices if a script's torch model jumps back to its weights from before the average. The member would train alone.
 
 `p2pfl.join` writes the average into the model at the start of each round. That is undone if an optimizer steps a copy
 of the weights and writes that over the model, as in mixed precision, or if the script loads a checkpoint of its own.
@@ -12,8 +12,6 @@ gets there step by step. So a hook samples a few parameters in each backward pas
 
 An optimizer may also take the average back step by step. If a round has lost most of it, `pull_probe.py` tells whether
 the optimizer is the cause.
-
-These signs are sure and early, but only torch has the hook. `progress_watch.py` has a slower rule for all frameworks.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -26,6 +24,7 @@ from torch import Tensor, nn
 from p2pfl.core.text import round_text
 from p2pfl.script.mistakes.stale_gradients import StaleGradients
 from p2pfl.script.model.shards import sample_of
+from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake, warn
 
 TAKES_BACK = Mistake(
@@ -34,13 +33,22 @@ TAKES_BACK = Mistake(
     "state, so this member nearly trains alone",
     "make that optimizer anew at the start of each round, or use another one",
 )
+TRAINS_ALONE = Mistake(
+    "trains-alone",
+    "in {round} the model jumped back to its weights from before the average, so this member trains alone",
+    "{step} at the start of each round",
+)
+_OF_OPTIMIZER = "an optimizer in keep has its own copy of the weights, so copy the model into that"
+_OF_ANY_COPY = "does an optimizer or a checkpoint have a copy of the weights? Copy the model into it"
 _WATCHED_TENSORS = 16
 _NEAR = 0.25
 """A model has jumped back if: distance from its old weights < `_NEAR` * distance from the average."""
+_EXACT = 1e-4
+"""So near it comes only by a copy. An honest step with a large rate may end within `_NEAR`."""
 
 
 class JumpWatch:
-    """Watches a model's rounds, and warns once. `StaleGradients` gets to watch the same parameters.
+    """Watches a model's rounds, and reports once. `StaleGradients` gets to watch the same parameters.
 
     Args:
         state: returns the model's tensors by key.
@@ -57,7 +65,7 @@ class JumpWatch:
         self._pulling_optimizer = pulling_optimizer
         self._state = state
         self._optimizers = [each for each in keep if isinstance(each, torch.optim.Optimizer)]
-        self.has_warned = False
+        self._has_reported = False
         self._gradients = StaleGradients()
         self._samples_before_average = self._samples()
         self._open_probes: list[_Probe] = []
@@ -73,7 +81,7 @@ class JumpWatch:
     @contextmanager
     def round(self, number: int) -> Iterator[None]:
         """Watch the training of a round, at whose start the model has the average."""
-        probes = self._open_probes = [] if self.has_warned else self._probes()
+        probes = self._open_probes = [] if self._has_reported else self._probes()
         hooks = [probe.hook() for probe in probes]
         try:
             with self._gradients.round(self._watched()):
@@ -84,12 +92,12 @@ class JumpWatch:
                 hook.remove()
         self._samples_before_average = self._samples()
         if any(probe.was_overwritten_by_copy() for probe in probes):
-            self._warn(number, "an optimizer in keep has its own copy of the weights, so copy the model into that")
+            self._report(stop, TRAINS_ALONE.format(round=round_text(number), step=_OF_OPTIMIZER))
         elif _has_lost_most(probes) and (kind := self._pulling_optimizer()):
-            self.has_warned = True
-            warn(TAKES_BACK.format(round=round_text(number), kind=kind))
-        elif _has_jumped(probes):
-            self._warn(number, "does an optimizer or a checkpoint have a copy of the weights? Copy the model into it")
+            self._report(stop, TAKES_BACK.format(round=round_text(number), kind=kind))
+        elif _has_jumped(probes, _NEAR):
+            report = stop if _has_jumped(probes, _EXACT) else warn
+            self._report(report, TRAINS_ALONE.format(round=round_text(number), step=_OF_ANY_COPY))
 
     def _watched(self) -> dict[str, Tensor]:
         """Return the largest parameters that are trained, by key."""
@@ -114,16 +122,9 @@ class JumpWatch:
                 probes.append(_Probe(parameter, before, possible_copies))
         return probes
 
-    def _warn(self, round: int, advice: str) -> None:
-        self.has_warned = True
-        warn(
-            Mistake(
-                "trains-alone",
-                f"in {round_text(round)} the model jumped back to its weights from before the average, so this member "
-                "trains alone",
-                f"{advice} at the start of each round",
-            )
-        )
+    def _report(self, report: Callable[[Mistake], None], mistake: Mistake) -> None:
+        self._has_reported = True
+        report(mistake)
 
 
 class _Probe:
@@ -180,7 +181,7 @@ class _Probe:
         return torch.equal(sample_of(copy).to(self.parameter.dtype).double(), sample)
 
 
-def _has_jumped(probes: Sequence[_Probe]) -> bool:
+def _has_jumped(probes: Sequence[_Probe], share: float) -> bool:
     """Return whether the first step has brought the parameters much nearer to their old values than to the average."""
     squares_from_before = 0.0
     squares_from_average = 0.0
@@ -188,7 +189,7 @@ def _has_jumped(probes: Sequence[_Probe]) -> bool:
         if probe.after_step is not None:
             squares_from_before += float((probe.after_step - probe.before).square().sum())
             squares_from_average += float((probe.after_step - probe.average).square().sum())
-    return squares_from_before < _NEAR**2 * squares_from_average
+    return squares_from_before < share**2 * squares_from_average
 
 
 def _has_lost_most(probes: Sequence[_Probe]) -> bool:

@@ -20,7 +20,7 @@ TRAINED_OUTSIDE = Mistake(
     "trained-outside-model",
     "an optimizer trains parameters outside the model, with the shapes {shapes}; they are never averaged or exported, "
     "so each member ends with other values, and a restart resets those that keep lacks",
-    "{step}; if they are meant to differ, also make them personal layers",
+    "{step}, which needs a new job; if they are meant to differ, also make them personal layers",
 )
 _IN_OWN_LOOP = 'add their module, as in model={"model": model, "head": head}, or an nn.ParameterList of single ones'
 _IN_TRAINER = (
@@ -41,8 +41,8 @@ class OutsideWatch:
         """The tensors outside the model that earlier rounds have trained, by `id`."""
 
     @contextmanager
-    def round(self, warn: Callable[[Mistake], None], *, has_trainer: bool) -> Iterator[None]:
-        """Watch a round's training, and `warn` at its end."""
+    def round(self, report: Callable[[Mistake], None], *, has_trainer: bool) -> Iterator[None]:
+        """Watch a round's training, and `report` at its end."""
         steps = _Steps(self._model)
         with after_each_step(steps.note):
             yield
@@ -54,7 +54,7 @@ class OutsideWatch:
         self._earlier.update(outside)
         if lasting:
             shapes = some([str(list(each.shape)) for each in lasting])
-            warn(TRAINED_OUTSIDE.format(shapes=shapes, step=_IN_TRAINER if has_trainer else _IN_OWN_LOOP))
+            report(TRAINED_OUTSIDE.format(shapes=shapes, step=_IN_TRAINER if has_trainer else _IN_OWN_LOOP))
 
 
 class _Steps:

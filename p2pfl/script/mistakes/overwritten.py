@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from p2pfl.script.mistakes.progress_watch import Samples
+from p2pfl.script.mistakes.samples import Samples
 from p2pfl.script.warning import Mistake, some
 
 SAMPLE_SIZE = 1024
@@ -22,7 +22,7 @@ _OVERWRITTEN = Mistake(
     "weights-overwritten",
     "the job's initial model has replaced this script's {what} {keys} by other values",
     "if the script's were the right ones, write its model with p2pfl.save_model after loading them, and propose a job "
-    "with that file as --start",
+    "with that file as --start; if the job's are, load them in the script too",
 )
 
 
@@ -32,14 +32,16 @@ def differing_keys(own: Samples, given: Samples) -> list[str]:
     return [key for key in common if not np.allclose(given[key], own[key], _ROUNDING, _SMALLEST, equal_nan=True)]
 
 
-def overwrite_warning(
+def replaced_constants(
     own: Samples, given: Samples, constant: Collection[str], trained: Collection[str]
 ) -> Mistake | None:
-    """Return the warning for a model that had the samples `own`, and now has `given`; None if it has lost nothing."""
-    differing = differing_keys(own, given)
-    if keys := [key for key in differing if key in constant and not _is_unused_head(key, trained)]:
-        return _OVERWRITTEN.format(what="frozen or constant", keys=some(keys))
-    keys = [key for key in differing if key in trained]
+    """Return the mistake if a model had the samples `own`, and now has `given`, with other `constant` ones."""
+    keys = [key for key in differing_keys(own, given) if key in constant and not _is_unused_head(key, trained)]
+    return _OVERWRITTEN.format(what="frozen or constant", keys=some(keys)) if keys else None
+
+
+def lost_pretraining(own: Samples, given: Samples, trained: Collection[str]) -> Mistake | None:
+    keys = [key for key in differing_keys(own, given) if key in trained]
     if any(given[key].size >= _FEWEST_SCALES and np.all(given[key] == 1) and np.ptp(own[key]) for key in keys):
         return _OVERWRITTEN.format(what="pretrained", keys=some(keys))
     return None

@@ -6,10 +6,14 @@ from collections.abc import Collection
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.script.arrays.holders import holder_of
-from p2pfl.script.mistakes.progress_watch import Samples, Vector
 from p2pfl.script.model.leaves import is_instance, is_torch_model, shape_of, values_of
+
+Vector = NDArray[np.float64]
+Samples = dict[str, Vector]
+"""Evenly spaced values of some tensors, by name."""
 
 
 def bare_model(model: Any) -> Any:

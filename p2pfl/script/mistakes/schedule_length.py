@@ -15,18 +15,31 @@ OTHER_LENGTH = Mistake(
 )
 _TOLERANCE = 0.2
 """A schedule may miss the last round by this share of the rounds, as after a warm-up of the script's own. A guess."""
+_FAR = 0.5
+"""One that ends before this share leaves most rounds without training, or with a rate that rises again."""
+_ENDS = ("T_max", "total_steps", "total_iters", "_schedule_phases")
 _SCHEDULERS = "torch.optim.lr_scheduler"
 
 
 class ScheduleLengths:
-    """Measures how fast the schedules in `keep` move from now on. Each is judged once, when it has first moved."""
+    """Measures how fast the schedules in `keep` move. Each is judged once, when it has first moved."""
 
     def __init__(self, keep: Sequence[Any]) -> None:
-        self._starts = [(each, each.last_epoch) for each in map(bare_schedule, keep) if _length_of(each)]
+        schedules = [each for each in map(bare_schedule, keep) if _length_of(each)]
+        self._own = [(each, _length_of(each), _ends_of(each)) for each in schedules]
+        self._starts = [(each, each.last_epoch) for each in schedules]
         self._passes = 0
 
-    def after_pass(self, rounds: int) -> Mistake | None:
-        """Return the mistake of a loop that has one pass for each of so many `rounds`, if it shows by now."""
+    def note_restored(self) -> None:
+        """Note that `keep` has its stored states. A schedule that has been made far longer keeps its new length."""
+        self._starts = [(each, each.last_epoch) for each, _ in self._starts]
+        for schedule, length, ends in self._own:
+            if _length_of(schedule) < _FAR * length:
+                for part, settings in ends:
+                    vars(part).update(settings)
+
+    def after_pass(self, rounds: int) -> tuple[Mistake, bool] | None:
+        """Return the mistake of a loop with one pass for each of so many `rounds`, and whether it is certain."""
         self._passes += 1
         moved = [(each, each.last_epoch - start) for each, start in self._starts if each.last_epoch > start]
         self._starts = [(each, start) for each, start in self._starts if each.last_epoch <= start]
@@ -35,8 +48,14 @@ class ScheduleLengths:
             lengths = (_length_of(schedule) / steps + self._passes - 1, _length_of(schedule) / steps * self._passes)
             if all(abs(length - rounds) > _TOLERANCE * rounds for length in lengths):
                 length = counted(max(round(lengths[0]), 1), "round")
-                return OTHER_LENGTH.format(kind=type(schedule).__name__, length=length, rounds=rounds)
+                is_certain = max(lengths) < _FAR * rounds and not getattr(schedule, "end_factor", 0)
+                return OTHER_LENGTH.format(kind=type(schedule).__name__, length=length, rounds=rounds), is_certain
         return None
+
+
+def _ends_of(schedule: Any) -> list[tuple[Any, dict[str, Any]]]:
+    parts = getattr(schedule, "_schedulers", [schedule])
+    return [(part, {name: vars(part)[name] for name in _ENDS if name in vars(part)}) for part in parts]
 
 
 def _length_of(schedule: Any) -> float:

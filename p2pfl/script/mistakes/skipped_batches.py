@@ -13,6 +13,7 @@ import numpy as np
 from p2pfl.script.loaders.loader_place import parts_of
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.optimizers.schedules import checksum_of, counters_in, is_schedule, rates_in
+from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake, is_library, warn
 
 SHIFTED_PAIRS = Mistake(
@@ -80,7 +81,7 @@ class SkipWatch:
         self._rates: set[tuple[float, ...]] = set()
         tuples = [each for each in gc.get_referrers(batches) if type(each) is tuple]  # A zip has its sources in one.
         if any(type(each) is zip for each in gc.get_referrers(*tuples)):
-            warn(SHIFTED_PAIRS)
+            stop(SHIFTED_PAIRS)
 
     def note_step(self) -> None:
         if len(self._rates) < 2:

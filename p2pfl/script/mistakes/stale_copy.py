@@ -16,8 +16,7 @@ from torch import nn
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import tensor_of
 from p2pfl.script.mistakes.overwritten import SAMPLE_SIZE, differing_keys
-from p2pfl.script.mistakes.progress_watch import Samples
-from p2pfl.script.mistakes.samples import arrays_of, sample, samples_of
+from p2pfl.script.mistakes.samples import Samples, arrays_of, sample, samples_of
 from p2pfl.script.model.shards import is_sharded
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.variables import held_objects
@@ -77,8 +76,8 @@ class StaleCopyWatch:
         self._own = {key: own[key] for key in differing_keys(own, self._initial) if not is_random_half(key)}
         self._rounds = 0
 
-    def end_round(self, *, is_last: bool) -> Mistake | None:
-        """Return the mistake if a copy is still much nearer to the script's own weights than to the job's."""
+    def end_round(self, *, is_last: bool) -> tuple[Mistake, bool] | None:
+        """Return the mistake if a copy is still much nearer to the script's own weights, and whether it is certain."""
         self._rounds += 1
         if self._rounds < _ROUNDS and not is_last:
             return None
@@ -87,7 +86,7 @@ class StaleCopyWatch:
                 self._copies.remove((name, reference))
                 now = samples_of(copy, self._own, SAMPLE_SIZE)
                 if 2 * _distance(now, self._own) < _distance(now, self._initial):
-                    return STALE_COPY.format(name=name, initial=self._path)
+                    return STALE_COPY.format(name=name, initial=self._path), _is_fixed(copy)
         return None
 
 

@@ -12,7 +12,8 @@ from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
 from p2pfl.script.model.shards import sample_of, shard_of
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 NEVER_CLEARED = Mistake(
     "gradients-not-cleared",
@@ -27,7 +28,7 @@ _MOST_PASSES = 256
 
 
 class StaleGradients:
-    """Watches the first backward passes of a script, and warns once."""
+    """Watches the first backward passes of a script, and reports once."""
 
     def __init__(self) -> None:
         self._gradients: dict[str, _Gradient] = {}
@@ -47,7 +48,7 @@ class StaleGradients:
         # A single layer may change without a step, as an embedding with `max_norm` does.
         if len(stale) > len(trained) / 2 and not self._has_warned:
             self._has_warned = True
-            warn(NEVER_CLEARED)
+            stop(NEVER_CLEARED)
 
 
 class _Gradient:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 import numpy as np
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
-from p2pfl.script.model.leaves import ROUNDING, are_equal
+from p2pfl.script.model.leaves import ROUNDING, are_equal, is_instance
 from p2pfl.script.warning import Mistake
 
 _FIRST_VALUES = 1024
@@ -32,9 +32,19 @@ ZERO_RATE = Mistake(
 
 def has_zero_rate(keep: Iterable[object]) -> bool:
     """Return whether there are optimizers of torch among these objects, and all their learning rates are 0."""
-    listed = (getattr(each, "param_groups", None) for each in keep)  # Flax's `Rngs` answers any name with a stream.
-    rates = [group.get("lr") for groups in listed if isinstance(groups, list) for group in groups]
+    rates = [group.get("lr") for group in _groups_in(keep)]
     return bool(rates) and all(rate == 0 for rate in rates)
+
+
+def may_pause(keep: Iterable[object]) -> bool:
+    """Return whether a round without a step may be meant: a schedule is at 0, or a `GradScaler` seeks its scale."""
+    has_scaler = any(is_instance(each, "torch.amp", "GradScaler") for each in keep)
+    return has_scaler or (has_zero_rate(keep) and any(group.get("initial_lr") for group in _groups_in(keep)))
+
+
+def _groups_in(keep: Iterable[object]) -> list[dict[str, object]]:
+    listed = (getattr(each, "param_groups", None) for each in keep)  # Flax's `Rngs` answers any name with a stream.
+    return [group for groups in listed if isinstance(groups, list) for group in groups]
 
 
 def is_unchanged(average: Mapping[str, RawTensor], trained: Mapping[str, RawTensor], buffers: Collection[str]) -> bool:

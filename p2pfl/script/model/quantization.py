@@ -7,7 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 LOCAL_RANGES = Mistake(
     "local-ranges",
@@ -19,11 +20,11 @@ LOCAL_RANGES = Mistake(
 
 @contextmanager
 def watching_ranges(model: nn.Module) -> Iterator[None]:
-    """Warn if a round sets a range that was infinite. A buffer that begins so stays with each member."""
+    """Stop if a round sets a range that was infinite. A buffer that begins so stays with each member."""
     unset = list(filter(_lacks_range, model.modules()))
     yield
     if not all(map(_lacks_range, unset)):
-        warn(LOCAL_RANGES)
+        stop(LOCAL_RANGES)
 
 
 def _lacks_range(module: nn.Module) -> bool:

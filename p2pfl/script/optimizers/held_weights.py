@@ -19,7 +19,8 @@ from p2pfl.learning.tensors.subclasses import is_wrapper
 from p2pfl.script.model.shards import sample_of, shard_of, with_items
 from p2pfl.script.optimizers.pull_probe import pull_of
 from p2pfl.script.optimizers.state import optimizers_of, steps_of
-from p2pfl.script.warning import Mistake, script_line, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake, script_line
 
 TRAIN_MODE = Mistake(
     "optimizer-in-train-mode",
@@ -99,7 +100,7 @@ class HeldWeights:
             if warns and not self._has_warned and train_mode_of(optimizer):
                 self._has_warned = True
                 line = script_line()
-                warn(TRAIN_MODE.format(place=f" at {line}" if line else "", kind=type(optimizer).__name__))
+                stop(TRAIN_MODE.format(place=f" at {line}" if line else "", kind=type(optimizer).__name__))
 
     @contextmanager
     def outer_step(self, written: Collection[Tensor]) -> Iterator[None]:

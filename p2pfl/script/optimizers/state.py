@@ -15,7 +15,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.optimizers.corrected_rate import correction
 from p2pfl.script.optimizers.schedules import bare_schedule
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 Groups = Sequence[Sequence[tuple[str | None, bool]]]
 """For each tensor of each parameter group: its key in the model, if it has one, and whether it requires a gradient."""
@@ -190,7 +191,7 @@ def warn_of_lost_accountant(keep: Sequence[Any], restored: Sequence[Any]) -> Non
     """After a restart, warn if Opacus's optimizer goes on while its accountant begins at zero."""
     has_optimizer = any(is_instance(each, "opacus.optimizers", "DPOptimizer") for each in keep)
     if has_optimizer and not any(is_instance(each, "opacus.accountants", "IAccountant") for each in restored):
-        warn(
+        stop(
             Mistake(
                 "accountant-lost",
                 "Opacus's epsilon is too low, because it lacks the steps before this restart",

@@ -1,7 +1,7 @@
 """Finds habits of a plain training loop that waste paid gradients. It sees only values with noise."""
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from torch import Tensor, nn
@@ -10,6 +10,7 @@ from torch.linalg import vector_norm
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake, warn
 
 ERASED = (
@@ -54,7 +55,7 @@ class GradientWatch:
         self._lengths: dict[Tensor, float] = {}
         """Of each parameter's last gradient. Only measured until a round's first step of an optimizer."""
         self._has_stepped = False
-        self._warned: set[Mistake] = set()
+        self._reported: set[Mistake] = set()
 
     def arm(self) -> None:
         self.release()
@@ -78,11 +79,12 @@ class GradientWatch:
         if not any(parameter.grad is not None and parameter.grad.any() for parameter in self._trained):
             raise InvalidConfig(ERASED)
         if self._unused_gradients > 1:
-            self._warn(NOT_ACCUMULATED)
+            self._report(stop, NOT_ACCUMULATED)
         if any(parameter.requires_grad and parameter.grad is None for parameter in optimized - self._trained):
-            self._warn(OUTSIDE_MODEL)
+            self._report(stop, OUTSIDE_MODEL)
         if not self._has_stepped and self._is_shrunk(optimizer, optimized & self._trained):
-            self._warn(SHRUNK.format(factor=_MAX_SHRINKING))
+            ignores_scale = "eps" in optimizer.defaults  # as Adam nearly does
+            self._report(warn if ignores_scale else stop, SHRUNK.format(factor=_MAX_SHRINKING))
         self._has_stepped = True
         self._unused_gradients = 0
 
@@ -90,10 +92,10 @@ class GradientWatch:
         scale = float(getattr(optimizer, "grad_scale", None) or 1)  # A fused optimizer does the division itself.
         return all(_gradient_length(each) * _MAX_SHRINKING < self._lengths[each] * scale for each in parameters)
 
-    def _warn(self, warning: Mistake) -> None:
-        if warning not in self._warned:
-            self._warned.add(warning)
-            warn(warning)
+    def _report(self, report: Callable[[Mistake], None], mistake: Mistake) -> None:
+        if mistake not in self._reported:
+            self._reported.add(mistake)
+            report(mistake)
 
 
 @contextmanager

@@ -16,7 +16,8 @@ from torch.utils.hooks import unserializable_hook
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.dp_sgd.spectral_norms import iterates, one_power_iteration
 from p2pfl.learning.tensors.pieces import checksum
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 OTHER_BACKWARD = (
     "federation.private: another backward pass has reached the model, and its gradient would have no noise; remove "
@@ -29,7 +30,7 @@ USED_OPTIMIZER = (
 FOLLOWS_METRIC = Mistake(
     "schedule-follows-metric",
     "ReduceLROnPlateau lets a metric steer updates, and epsilon does not cover the rows behind it",
-    "give it only a metric of public data, or use a fixed schedule",
+    "use a fixed schedule, such as CosineAnnealingLR",
     caller="federation.private",
 )
 CHANGED_BUFFER = (
@@ -50,7 +51,7 @@ class ModelGuard:
         for kept in keep:  # now, because a restart gives them the state of paid steps
             self._verify_kept(kept)
             if isinstance(kept, ReduceLROnPlateau):
-                warn(FOLLOWS_METRIC)
+                stop(FOLLOWS_METRIC)
 
     def arm(self) -> None:
         """Drop all gradients, forbid backward passes, and note the buffers."""

@@ -9,7 +9,8 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.script.links.peer_link import Link, Terms
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 _REPLACED = Mistake(
     "buffer-replaced",
@@ -33,13 +34,13 @@ class ReplacedBuffers:
             raise InvalidConfig(_REPLACED.format(name=constants[0]))
 
     def note_trained(self, request: Train, answer: TrainAnswer) -> None:
-        """Warn of one that the first round has left alone. A job without a trial does not know its constants."""
+        """Stop for one that the first round has left alone. A job without a trial does not know its constants."""
         names, self._names = self._names, []
         for name in names:
             if name in request.tensors and np.array_equal(
                 request.tensors[name].numbers(), answer.tensors[name].numbers()
             ):
-                warn(_REPLACED.format(name=name))
+                stop(_REPLACED.format(name=name))
                 return
 
 

@@ -32,7 +32,6 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Move, Terms, open_link, read_terms
 from p2pfl.script.links.tensor_keys import is_personal
-from p2pfl.script.mistakes.resonance import uses_momentum
 from p2pfl.script.mistakes.unchanged import is_unchanged
 from p2pfl.script.model.leaves import is_instance, is_torch_model
 from p2pfl.script.model.weights import Weights
@@ -147,7 +146,8 @@ class TrialLink:
         if type(optimizer) not in self._optimizers:
             self._optimizers.add(type(optimizer))
             is_sgd = is_instance(optimizer, "torch.optim", "SGD")
-            self._role.tell("stepped", is_sgd=is_sgd, has_momentum=uses_momentum(optimizer))
+            has_momentum = any(group.get("momentum") or group.get("betas", (0,))[0] for group in optimizer.param_groups)
+            self._role.tell("stepped", is_sgd=is_sgd, has_momentum=has_momentum)
 
     def terms(self) -> Terms:
         return self._inner.terms()

@@ -23,6 +23,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState
 from p2pfl.node.consortium.script_runs import note_start_by_hand, working_on
+from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
 from p2pfl.node.disk.port_lock import peers_turn
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.store import exclusive
@@ -394,6 +395,34 @@ def test_the_follower_and_its_script_keep_the_last_valid_settings(site, running,
     assert JobPeer(site.folder, running.id).home().config.name == "bank-b"
     with pytest.raises(InvalidConfig, match=r"peer\.toml"):
         follow.Follower(site.folder, "loans", "train", [], print)
+
+
+def stop_with(job, kind):
+    run = JobFolder.of(job.consortium.file.home, job.id).path / "run"
+    run.mkdir(exist_ok=True)
+    add_mistake(run, Mistake(kind, "a row says 42", "mend it", outcome="stopped"))
+
+
+def test_a_stopped_script_is_not_started_again(site, running):
+    site.script.side_effect = lambda *_: stop_with(running, "stale-copy") or 1
+    site.advance()
+    assert "--allow stale-copy" in running.view().passed_over
+
+
+def test_no_hook_deploys_an_untrained_result_even_if_a_launcher_hides_the_code(site, running, p2pfl):
+    def script(*_):
+        for name in running.members:
+            site.banks.step(name, running)
+        stop_with(running, "untrained-result")
+        return 0
+
+    site.notices()
+    site.script.side_effect = script
+    site.advance()
+    notice = site.notices()["script_ended"]
+    assert (notice.exit_code, "is the initial model" in notice.subject) == (1, True)
+    assert "a row says" not in notice.model_dump_json()
+    assert "ERROR untrained-result" in p2pfl("jobs", site.folder)
 
 
 @pytest.mark.parametrize("code", [0, 1, None])

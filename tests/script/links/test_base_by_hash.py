@@ -27,7 +27,7 @@ from p2pfl.web.outcomes import of_training
 from tests.living import BANKS, make_consortium
 from tests.script.stand_in import StandIn, run_ranks, verify_success
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.allow("weights-overwritten")]
 SIDE = 1100
 
 

@@ -257,7 +257,7 @@ def join_apart(rank):
         pass
     meeting.ALONE_SECONDS = 0
     if rank == 1:
-        with pytest.warns(UserWarning, match="no other rank has joined"), peer.as_peer(), p2pfl.join("bank", model):
+        with pytest.raises(InvalidConfig, match="no other rank has joined"), peer.as_peer(), p2pfl.join("bank", model):
             pass
     dist.barrier()
     if rank == 0:

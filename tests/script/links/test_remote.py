@@ -86,6 +86,7 @@ def uploads(peer):
 
 
 @pytest.mark.filterwarnings("ignore:.*has replaced this script's frozen")
+@pytest.mark.allow("weights-overwritten", "gradients-not-cleared")
 def test_a_peer_and_a_restarted_script_tell_each_other_everything(tmp_path, monkeypatch, pipes):
     def network(outputs):
         return nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2), nn.Linear(2, outputs))
@@ -450,6 +451,7 @@ def test_private_steps_stay_paid_through_a_lost_connection(pipes, tmp_path, monk
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.allow("model-unchanged")
 def test_mistakes_reach_the_peers_machine_until_the_link_closes(peer, model, monkeypatch):
     recorded = []
     monkeypatch.setattr(server, "record", recorded.append)

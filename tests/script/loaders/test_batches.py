@@ -25,7 +25,10 @@ from p2pfl.script.links.ranks.meeting import connected_ranks
 from p2pfl.script.loaders import loader_place
 from tests.script.stand_in import Crash, StandIn
 
-pytestmark = pytest.mark.filterwarnings("error", "ignore:p2pfl.join. the model has not changed")
+pytestmark = [
+    pytest.mark.filterwarnings("error", "ignore:p2pfl.join. the model has not changed"),
+    pytest.mark.allow("model-unchanged"),
+]
 
 
 class Clock(threading.local):

@@ -14,6 +14,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.node.jobs.training.script.evaluation_interval import evaluation_interval
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.loaders.sized_zip import with_length
+from p2pfl.script.stops import ScriptStopped
 from tests.script.small_loop import network, own_folder, peer_of, train, with_optimizer  # noqa: F401
 from tests.script.stand_in import Crash
 
@@ -83,8 +84,8 @@ def test_a_restart_changes_no_batch_and_no_rate(loop):
 
 
 def test_a_zip_that_has_not_skipped_is_named():
-    with pytest.warns(p2pfl.ScriptWarning, match="put the zip inside"):
-        assert not is_unchanged_by_restart(shuffled, lambda epoch, loader: zip(epoch(loader), range(9), strict=False))
+    with pytest.raises(ScriptStopped, match="put the zip inside"):
+        is_unchanged_by_restart(shuffled, lambda epoch, loader: zip(epoch(loader), range(9), strict=False))
 
 
 def test_a_rate_from_a_count_that_has_not_skipped_is_named():

@@ -426,6 +426,7 @@ def warm_cosine(optimizer):
         (partial(lr_scheduler.StepLR, step_size=1), None, None),
     ],
 )
+@pytest.mark.allow("schedule-length")
 def test_a_schedule_that_ends_far_from_the_last_round_is_named(make, total, ends_after):
     model, optimizer = with_optimizer()
     schedule = make(optimizer)

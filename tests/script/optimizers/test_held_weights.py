@@ -13,6 +13,7 @@ from p2pfl.learning.tasks.script import kinds_of
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.optimizers.held_weights import HeldWeights
+from p2pfl.script.stops import ScriptStopped
 from tests.script.small_loop import network, own_folder, peer_of, train  # noqa: F401
 from tests.script.stand_in import Crash
 
@@ -114,7 +115,7 @@ def test_held_weights_follow_the_average_across_a_restart():
 @pytest.mark.parametrize("calls_eval", [False, True])
 def test_the_line_that_ends_a_round_in_train_mode_is_named(calls_eval):
     optimizer = WithModes((model := network()).parameters())
-    warning = pytest.warns(p2pfl.ScriptWarning, match=r"at test_held_weights.py:\d+ with the optimizer WithModes")
+    warning = pytest.raises(ScriptStopped, match=r"at test_held_weights.py:\d+ with the optimizer WithModes")
     with peer_of(2).as_peer(), nullcontext() if calls_eval else warning:
         for _ in p2pfl.join("bank", model, keep=[optimizer]):
             optimizer.train()

@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.optimizers.held_weights import set_train_mode, train_mode_of
+from p2pfl.script.stops import ScriptStopped
 from tests.script.small_loop import INPUTS, network, own_folder, peer_of, train  # noqa: F401
 from tests.script.stand_in import Crash, StandIn
 
@@ -144,9 +145,8 @@ class Pulling(torch.optim.Optimizer):
 
 
 def test_an_optimizer_that_takes_the_average_back_is_named_and_the_advice_works():
-    with peer_of(4).as_peer(), pytest.warns(p2pfl.ScriptWarning) as caught:
+    with peer_of(4).as_peer(), pytest.raises(ScriptStopped, match="in round 2 the optimizer Pulling has taken"):
         taught_by_others(Pulling)
-    assert "in round 2 the optimizer Pulling has taken back" in str(caught[0].message)
     with peer_of(4).as_peer():
         torch.testing.assert_close(taught_by_others(Pulling, anew=True)[:, 1:], torch.full((2, 2), 4.0))
 
@@ -159,6 +159,7 @@ def test_an_optimizer_is_not_blamed_if_the_gradients_lead_back():
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Please use quant_min")
 @pytest.mark.parametrize("version", [0, 1], ids=["plain observers", "fused observers"])
 @pytest.mark.parametrize("has_ranges", [False, True])
+@pytest.mark.allow("local-ranges")
 def test_quantization_aware_training_goes_as_without_p2pfl(version, has_ranges):
     torch.manual_seed(0)
     layers = [nn.Unflatten(1, (3, 1, 1)), nn.Conv2d(3, 3, 1), nn.BatchNorm2d(3), nn.Flatten(), network()]

@@ -75,6 +75,19 @@ def no_improvement(run: Path, *, had_far_averages: bool) -> Remark | None:
     return other or (None if losses.has_better_score else remark)
 
 
+def is_continued(run: Path) -> bool:
+    return _read(run).continues
+
+
+def clear_decline(run: Path) -> str:
+    """Return why the last model is worse than the initial one beyond doubt; empty if it is not."""
+    losses = _read(run)
+    if losses.has_better_score:  # An overconfident classifier has a high loss, and is still the better one.
+        return ""
+    remarks = (_remark_on_loss(losses, had_far_averages=False), worse_metric(run, is_suspect=False))
+    return next((each.text for each in remarks if each is not None and each.is_warning), "")
+
+
 def _remark_on_loss(losses: _Losses, *, had_far_averages: bool) -> Remark | None:
     initial, last = losses.initial, losses.last
     if initial is None or last is None or not math.isfinite(initial) or last < initial - LEAST_GAIN * abs(initial):

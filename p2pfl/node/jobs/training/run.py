@@ -397,6 +397,8 @@ class _Run:
             self.latest.vector = self.latest.vector if evaluated is None else evaluated
         if is_training:  # A thread still uses the trainer's model, so no model can be evaluated.
             chosen = Chosen(self.latest.vector, earlier=None, warnings=())
+            if is_done:  # Otherwise an earlier model's metrics would pass for those of the result.
+                self.recorder.record(Evaluated(self.latest.rounds, {}))
         else:
             has_result = finished.agreed or max(self.global_after, default=0) >= peer.plan.rounds
             chosen = self._choose_model(is_done=is_done and has_result)

@@ -25,8 +25,9 @@ from p2pfl.script.links.ranks.heartbeat import Heartbeat
 from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.remote.command import via
 from p2pfl.script.model.shards import is_sharded
+from p2pfl.script.stops import stop
 from p2pfl.script.torch_weights import TorchWeights
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake
 
 ALONE_SECONDS = 60.0
 """How long the first rank to call `p2pfl.join` waits for another rank, before it joins alone."""
@@ -130,7 +131,7 @@ def _wait_for_second_rank(store: Store) -> bool:
     if _decide(store, _ONE_RANK) == _ALL_RANKS:  # Another rank has written its decision first.
         return True
     rank = dist.get_rank()
-    warn(
+    stop(
         Mistake(
             "one-rank-joined",
             f"no other rank has joined, so only rank {rank} gets the averages",
