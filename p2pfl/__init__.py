@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from p2pfl.script.callbacks.hugging_face import HuggingFaceCallback as HuggingFaceCallback
     from p2pfl.script.callbacks.lightning import LightningCallback as LightningCallback
     from p2pfl.script.flower import join_flower as join_flower
+    from p2pfl.script.inputs.relabel import relabel as relabel
+    from p2pfl.script.inputs.union import union as union
     from p2pfl.script.job_parameters import parameters as parameters
     from p2pfl.script.joined import Joined as Joined
     from p2pfl.script.joined import join as join
@@ -52,10 +54,12 @@ __all__ = [
     "join_flower",
     "parameters",
     "partition",
+    "relabel",
     "save_model",
     "save_task",
     "secure_sum",
     "simulate",
+    "union",
 ]
 
 _HOMES = {
@@ -73,6 +77,8 @@ _HOMES = {
     "join_flower": "p2pfl.script.flower",
     "parameters": "p2pfl.script.job_parameters",
     "partition": "p2pfl.script.partitioning",
+    "relabel": "p2pfl.script.inputs.relabel",
+    "union": "p2pfl.script.inputs.union",
     "save_model": "p2pfl.script.saving",
     "fit": "p2pfl.script.sharing.statistics",
     "secure_sum": "p2pfl.script.sharing.statistics",

@@ -1,11 +1,11 @@
-"""A job's list of inputs: the columns that `p2pfl.fit` prepares, with their categories, centers and scales.
+"""A job's list of inputs: the results of `p2pfl.union`, and the columns of `p2pfl.fit` with what it needs of each.
 
 The list alone fixes the width and order of each transformer's output. It comes from the proposer's trial, so all its
 texts are another member's.
 """
 
 from collections.abc import Iterator
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError, model_validator
 
@@ -29,8 +29,12 @@ FEW_ROWS = 5
 Text = Annotated[str, Field(max_length=MAX_TEXT)]
 Figure = Annotated[float, Field(gt=-1e30, lt=1e30)]
 Category = bool | Annotated[int, Field(ge=-(2**63), lt=2**63)] | Annotated[float, Field(allow_inf_nan=False)] | Text
-Part = Literal["count", "missing", "sum", "squares", "histogram", "fractions", "extremes", "categories"]
+Part = Literal[
+    "count", "missing", "sum", "squares", "histogram", "fractions", "extremes", "categories", "documents", "frequencies"
+]
 """What can be summed for a column; `p2pfl.script.inputs.tally` computes each."""
+Lists = dict[str, list[Any]]
+"""By the name of each list that members unite, its sorted strings or its sorted whole numbers."""
 
 
 class Feature(Settings):
@@ -42,6 +46,8 @@ class Feature(Settings):
         has_missing: whether missing values get a category or an indicator.
         center: the proposer's rounded median; None if no number is summed.
         scale: the power of two nearest to the proposer's spread; 0 if its column is constant.
+        has_outer_ends: whether a minimum and maximum are the outer ends of their cells. Lists of 0.10.0 have the
+            middles, with which their models were trained.
     """
 
     name: Text
@@ -51,12 +57,11 @@ class Feature(Settings):
     has_missing: bool = False
     center: Figure | None = None
     scale: Annotated[Figure, Field(ge=0)] = 0.0
+    has_outer_ends: bool = False
 
     @model_validator(mode="after")
     def _check_values(self) -> "Feature":
-        categories = self.categories or ()
-        if len(set(categories)) < len(categories) or len({isinstance(each, str) for each in categories}) > 1:
-            raise ValueError("its categories must differ, and be all texts or all numbers")
+        _verify_distinct(self.categories or ())
         if 0 < self.scale < 1e-30:
             raise ValueError("its scale is below 1e-30")
         return self
@@ -108,11 +113,25 @@ class ListedTransformer(Settings):
         return list(dict.fromkeys(column for branch in self.branches for column in branch.columns))
 
 
+class ListedUnion(Settings):
+    """The result of one call of `p2pfl.union`. `is_written` is as in `Feature`."""
+
+    name: Text
+    values: Annotated[tuple[Category, ...], Field(max_length=MAX_CATEGORIES)]
+    is_written: bool = False
+
+    @model_validator(mode="after")
+    def _check_values(self) -> "ListedUnion":
+        _verify_distinct(self.values)
+        return self
+
+
 class Inputs(Settings):
     """The content of `INPUTS_FILE`."""
 
     format: Literal[1]
-    transformers: Annotated[tuple[ListedTransformer, ...], Field(min_length=1, max_length=MAX_TRANSFORMERS)]
+    transformers: Annotated[tuple[ListedTransformer, ...], Field(max_length=MAX_TRANSFORMERS)] = ()
+    unions: Annotated[tuple[ListedUnion, ...], Field(max_length=MAX_TRANSFORMERS)] = ()
 
     def branches(self) -> Iterator[ListedBranch]:
         for transformer in self.transformers:
@@ -149,3 +168,14 @@ def verify_public(inputs: Inputs, where: str) -> None:
                 f"{feature.name!r}; write its categories into the script with categories=, or as a list for "
                 "LabelEncoder, and scale and impute numbers by public constants"
             )
+    for union in inputs.unions:
+        if not union.is_written:
+            raise InvalidConfig(
+                f"{where}: this job has DP, which does not cover what p2pfl.union takes from rows or from a survey "
+                f"for {union.name!r}; write that list into the script"
+            )
+
+
+def _verify_distinct(values: tuple[Category, ...]) -> None:
+    if len(set(values)) < len(values) or len({isinstance(each, str) for each in values}) > 1:
+        raise ValueError("its categories must differ, and be all texts or all numbers")

@@ -51,7 +51,7 @@ def link_for(weights: Weights, folder: Path, job: str | None) -> AbstractContext
         from p2pfl.script.links.ranks.meeting import open_ranks_link  # noqa: PLC0415 - imports torch
 
         return open_ranks_link(folder, job, cast("TorchWeights", weights))
-    return open_link(folder, job)
+    return open_link(folder, job, weights)
 
 
 def has_several_ranks() -> bool:

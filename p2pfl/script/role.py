@@ -36,6 +36,8 @@ class Role:
         is_private: whether the trial has DP-SGD.
         omits_noise: whether it shows what DP-SGD costs: in a second federation, or as the baseline without DP.
         began: when the trial began, in seconds since the epoch.
+        describes: whether it is the first site's second copy, which describes the job with the union of all sites'
+            lists, and does not train.
     """
 
     trial: str
@@ -50,6 +52,12 @@ class Role:
     is_private: bool = False
     omits_noise: bool = False
     began: float = 0.0
+    describes: bool = False
+
+    @property
+    def is_site_alone(self) -> bool:
+        """Whether it is a site's baseline, which has its own categories and classes."""
+        return bool(self.site) and self.mode == "local-only" and not self.describes
 
     @property
     def omits_dp(self) -> bool:
@@ -61,6 +69,8 @@ class Role:
         """The copy's name in messages and paths."""
         if self.omits_dp:
             return "without-dp"
+        if self.describes:
+            return "union"
         return self.mode if self.mode == "centralized" else f"{self.mode}-{self.site or self.index}"
 
     @property

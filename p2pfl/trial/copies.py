@@ -19,11 +19,11 @@ from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished, RoundEnded
 from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.script.comparison import Curve
-from p2pfl.script.inputs.uncovered import Uncovered
 from p2pfl.script.role import EVENTS_FILE, Gate, Role
 from p2pfl.script.trial.batch_loop import BatchLoop
 from p2pfl.script.warning import OF_PEER
 from p2pfl.trial.starter import Starter
+from p2pfl.trial.union import Collected
 
 LOG_FILE = "log.txt"
 SHOWN_LINES = 40
@@ -116,7 +116,7 @@ class Record:
     """The rounds of the model that a baseline keeps by `training.monitor`."""
     inputs: str | None = None
     """The hash of the list of inputs that the first copy has written."""
-    uncovered: list[Uncovered] = field(default_factory=list)
+    collected: Collected = field(default_factory=Collected)
     statistics: dict[str, Any] = field(default_factory=dict)
     shareable: dict[str, Any] = field(default_factory=dict)
     withheld: str = ""
@@ -159,6 +159,14 @@ class Record:
     def longest_seconds(self) -> float:
         """The longest training of a round."""
         return max(self.training_seconds, default=0.0)
+
+    def describe_as(self, other: "Record") -> None:
+        """Take over from the copy that has the union of all sites' lists what the job's terms need of the first."""
+        self.inputs = other.inputs
+        self.checksums = other.checksums
+        self.statistics = other.statistics
+        self.shareable = other.shareable
+        self.withheld = other.withheld
 
     def note_of_peer(self, event: Event) -> None:
         """Take in an event from the trace of the copy's peer."""
@@ -248,8 +256,8 @@ class Copy:
                 record.uses_own_statistics = event["is_deployed"]
             case "listed":
                 record.inputs = event["sha256"]
-            case "uncovered":
-                record.uncovered.append(Uncovered(**event["encoder"]))
+            case "collected":
+                record.collected.note(event)
             case "summed":
                 record.statistics = event["statistics"]
             case "described":

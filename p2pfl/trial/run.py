@@ -17,7 +17,7 @@ import tomlkit
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
-from p2pfl.core.inputs import INPUTS_FILE
+from p2pfl.core.inputs import INPUTS_FILE, Lists
 from p2pfl.core.settings import merged
 from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.shared import EXAMPLES
@@ -27,6 +27,7 @@ from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.node.charter.weighting import weighting_terms
 from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import CHARTER_FILE, INITIAL_FILE, load_charter
+from p2pfl.node.disk.inputs_file import write_trial_lists
 from p2pfl.node.disk.run_files import MODEL_FILE, PEERS_FOLDER, SOCKET_FILE
 from p2pfl.node.disk.script_notes import Length, read_note
 from p2pfl.node.disk.start_file import add_constants, add_tied_names
@@ -40,7 +41,7 @@ from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.script.arguments import filled
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
-from p2pfl.script.inputs.uncovered import covering_notes
+from p2pfl.script.inputs.own_lists import shown
 from p2pfl.script.links.peer_link import read_terms
 from p2pfl.script.role import Mode, Role
 from p2pfl.script.runner import command_for, with_hash_seed
@@ -84,6 +85,7 @@ from p2pfl.trial.shared_files import Phases, SharedFiles, collision, shared_file
 from p2pfl.trial.sharing import job_terms, sharing_hints, trial_terms
 from p2pfl.trial.signals import interrupted_by_signals
 from p2pfl.trial.starter import Starter
+from p2pfl.trial.union import Collected, united, verify_suffices
 from p2pfl.trial.workload import workload_of
 
 if TYPE_CHECKING:
@@ -139,7 +141,7 @@ class Trial:
         if renamed := [f"{peer} is {label}" for peer, label in self._settings.labels.items() if peer != label]:
             self._tell(f"the graph has {self._settings.peers} nodes: {', '.join(renamed)}")
         with interrupted_by_signals(), closing(self._starter), self._cleanup:
-            first = self._start("local-only" if self._settings.sites else "centralized", 0)
+            first = self._start_sites() if self._settings.sites else self._start_centralized()
             first_join = time.time_ns()  # What the script has downloaded until here is no output.
             preload_peers()
             self._choose_rounds(first.record.total_steps)
@@ -248,8 +250,68 @@ class Trial:
         job |= job_terms(self._settings, baselines[0])
         write_atomic(self._folder / JOB_FILE, tomlkit.dumps(job).encode())
 
+    def _start_centralized(self) -> Copy:
+        """Start the first copy. It has the rows of all parts, so no other need collect its values."""
+        if further := self._settings.further_values:
+            write_trial_lists(self._folder, further)
+        first = self._start("centralized", 0)
+        self._unite({first.role.name: first.record.collected})
+        return first
+
+    def _start_sites(self) -> Copy:
+        """Start the first site's baseline, and return it. If the script has lists, start all, and unite theirs."""
+        collected: dict[str, Collected] = {}
+        failed: list[int] = []
+        for index, site in enumerate(self._settings.sites):
+            try:
+                copy = self._start("local-only", index)
+            except P2pflError:
+                copy = self._started[-1]
+                if copy.role.site != site or not copy.record.collected.lists:
+                    raise
+                self._discard(copy)
+                failed.append(index)
+            collected[site] = copy.record.collected
+            if index == 0 and not copy.record.collected.lists:
+                break
+        for index in failed:  # Its test rows may have a label that only other sites' training rows have.
+            write_trial_lists(self._folder, united(collected, self._settings.further_values))
+            copy = self._start("local-only", index)
+            collected[copy.role.site] = copy.record.collected
+            self._tell(f"{copy.role.name} has failed with its own labels and categories, and so gets all sites'")
+        self._copies.sort(key=lambda copy: copy.role.index)
+        verify_suffices(self._unite(collected), collected)
+        return self._copies[0]
+
+    def _unite(self, collected: Mapping[str, Collected]) -> Lists:
+        further = self._settings.further_values
+        if union := united(collected, further):
+            write_trial_lists(self._folder, union)
+        if unused := [name for name, values in further.items() if values and name not in union]:
+            self._tell(f"warning: the script does not use the survey's values of {shown(unused)}")
+        return union
+
+    def _discard(self, copy: Copy) -> None:
+        copy.stop()
+        self._copies.remove(copy)
+        self._started.remove(copy)
+        shutil.rmtree(copy.role.folder)
+
     def _look_at_script(self, first: Copy) -> "LocalFederation":
-        """Let the first copy begin, and found the federation for it. Only an evaluation shows which metrics it has."""
+        """Found the federation by the first copy, and let that begin. With sites' lists, a second one describes it."""
+        if not (self._settings.sites and first.record.collected.lists):
+            return self._found_by(first)
+        second = self._start("local-only", 0, describes=True)
+        federation = self._found_by(second)
+        self._wait_until(lambda: bool(second.record.curve) or second.has_ended)
+        first.record.describe_as(second.record)
+        self._discard(second)
+        first.role.open("join")
+        first.role.open("train")
+        return federation
+
+    def _found_by(self, first: Copy) -> "LocalFederation":
+        """Let a copy begin, and found the federation for it. Only an evaluation shows which metrics it has."""
         federation = self._found_federation([first.record], constant=[])
         first.role.open("join")
         if self._settings.shares_metrics:
@@ -312,9 +374,10 @@ class Trial:
 
     def _run_local_only(self, indices: range) -> None:
         at_once = min(self._cores, self._settings.peers)
+        waiting = {copy.role.index: copy for copy in self._copies if not copy.role.is_open("join")}
         for index in indices:
-            self._wait_until(lambda: len(self._running()) < at_once)
-            self._start("local-only", index).role.open("join")
+            self._wait_until(lambda: len(self._running()) - len(waiting) < at_once)
+            (waiting.pop(index, None) or self._start("local-only", index)).role.open("join")
         self._wait_until(lambda: not self._running())
 
     def _run_without_dp(self) -> Record:
@@ -388,7 +451,7 @@ class Trial:
         updates = longest_update(measured, self._settings.parameters, by_site=by_site)
         write_hints(self._folder, HintTerms(names=common_names(self._records("federated")), updates=updates))
 
-    def _start(self, mode: Mode, index: int, *, omits_noise: bool = False) -> Copy:
+    def _start(self, mode: Mode, index: int, *, omits_noise: bool = False, describes: bool = False) -> Copy:
         """Start a copy, and return it when it has reached `p2pfl.join`, or waits for the others in `secure_sum`."""
         settings = self._settings
         site = settings.sites[index] if settings.sites else ""
@@ -405,6 +468,7 @@ class Trial:
             is_private=self._is_private,
             omits_noise=omits_noise or self._omits_noise,
             began=self._began,
+            describes=describes,
         )
         defaults = {
             "OMP_NUM_THREADS": str(max(1, self._cores // settings.peers)),
@@ -534,7 +598,6 @@ class Trial:
         notes = {
             "graph": [] if gossip is None else gossip.notes(),
             "algorithm": self._algorithm_notes,
-            "categories": covering_notes((each for record in records for each in record.uncovered), self._folder),
             "took part": attendance.took_part,
             "training": attendance.notes,
             "steps": length_notes(lengths, by_site=bool(self._settings.sites)),

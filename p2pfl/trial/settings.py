@@ -7,6 +7,7 @@ from typing import Any
 
 from p2pfl.core.base_charter import check_name
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import Lists
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
 from p2pfl.core.terms.series import Parameters
@@ -51,6 +52,8 @@ class TrialSettings:
     epsilon: Epsilon = "none"
     has_default_rounds: bool = False
     parameters: Parameters = field(default_factory=dict)
+    further_values: Lists = field(default_factory=dict, repr=False)
+    """A survey's result, which the trial adds to its own lists."""
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():
@@ -74,6 +77,11 @@ class TrialSettings:
                 "differential privacy does not work with --share-metrics or training.monitor, whose totals have no "
                 "noise; leave them out, and evaluate the model in a job of its own: propose --continue JOB --rounds 0 "
                 "--epsilon 1"
+            )
+        if "privacy" in self.sections() and self.further_values:
+            raise InvalidConfig(
+                "differential privacy does not cover the result of a survey; leave out --inputs, and write the lists "
+                "into the script from a public source"
             )
         validate(SecurityTerms, self.terms.get("security", {}), "security")
         topology = self.averaging.get("topology", "groups")

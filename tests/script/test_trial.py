@@ -273,7 +273,7 @@ def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_
 
     peer = BaselineLink(role, read_terms(tmp_path / "charter.toml"))
     peer.exchange = lambda *_: Train(0, filled(1))
-    link = TrialLink(role, peer, tied=["bias"])
+    link = TrialLink(role, peer, tied=["bias"], own_buffers={})
     link.exchange(Hello(None, False, {}), print)
     link.exchange(TrainAnswer(None, filled(4)), print)
     assert events(role, "trained")[0]["norm"] == 6

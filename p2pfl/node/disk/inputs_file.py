@@ -1,12 +1,30 @@
 """The list of inputs that lies beside a charter."""
 
 import hashlib
+import json
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.inputs import INPUTS_FILE, MAX_BYTES, Inputs, parse_inputs, verify_public
+from p2pfl.core.inputs import INPUTS_FILE, MAX_BYTES, Inputs, Lists, parse_inputs, verify_public
 from p2pfl.core.settings import merged, validate
+from p2pfl.node.disk.store import read_text, write_atomic
+
+LISTS_FILE = "lists.json"
+"""In a trial's folder: the `Lists` on whose union it has trained."""
+
+
+def trial_lists(folder: Path) -> Lists:
+    """Return a trial's united lists; none if its script has only written `categories=`, or no list at all."""
+    path = folder / LISTS_FILE
+    try:
+        return dict(json.loads(read_text(path, "the trial's lists"))) if path.exists() else {}
+    except (ValueError, TypeError):
+        raise InvalidConfig(f"{path}: is damaged; run the trial again") from None
+
+
+def write_trial_lists(folder: Path, lists: Lists) -> None:
+    write_atomic(folder / LISTS_FILE, json.dumps(lists, indent=1).encode())
 
 
 def with_inputs(draft: Charter, sha256: str) -> Charter:

@@ -27,10 +27,7 @@ EVALUATIONS = f"{SHARED_FOLDER}/evaluations.jsonl"
 FINAL = f"{SHARED_FOLDER}/final.safetensors"
 STARTS = f"{SHARED_FOLDER}/starts.safetensors"
 
-CHANGED = (
-    "{name!r} is not what this member first gave to secure_sum; the totals stay as they were, because a second sum "
-    "would reveal the difference"
-)
+_STAY = "the totals stay as they were, because a second sum would reveal the difference"
 _PREFIX = "value/"
 """Keeps users' names apart from other tensors, and from the name that safetensors reserves."""
 
@@ -90,6 +87,13 @@ def changed_statistic(run: Path, values: Mapping[str, NDArray[Any]]) -> str | No
     if sent is None:
         return None
     return next((name for name, old in sent.values.items() if name not in values or _differ(old, values[name])), None)
+
+
+def changed_text(name: str) -> str:
+    """Return what follows from a `changed_statistic`."""
+    if name.startswith("inputs/"):  # The script has called only p2pfl.fit, and does not know this name.
+        return f"this site's rows have changed since p2pfl.fit summed them; {_STAY}"
+    return f"{name!r} is not what this member first gave to secure_sum; {_STAY}"
 
 
 def _differ(old: NDArray[Any], new: NDArray[Any]) -> bool:

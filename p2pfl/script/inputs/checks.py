@@ -1,51 +1,56 @@
 """Compares a member's own columns with the job's list. Nothing is sent for that, so messages may quote a cell."""
 
-import sys
-from collections.abc import Iterator
-from typing import Any
+import re
+from collections.abc import Callable
 
 import numpy as np
 import pandas as pd
 
 from p2pfl.core.inputs import FEW_ROWS, Feature, ListedBranch
 from p2pfl.script.inputs.fitted import fill_value
+from p2pfl.script.inputs.own_lists import GAP, OwnList
+from p2pfl.script.inputs.pooled import Numbers
 from p2pfl.script.inputs.steps import CALLER, Branch, refused
 from p2pfl.script.inputs.table import Floats, Table, center_and_spread
+from p2pfl.script.inputs.unlisted import check_unlisted, percent, tell_if_frequent
+from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake, some
 
-WARNED_SHARE = 0.01
+Tell = Callable[[Mistake], None]
 _FAR_SCALES = 4
 """Pounds for kilograms move a body weight by six scales, and the ages of unlike clinics differ by three."""
 _FAR_SPREAD = 6
 _FEWEST_FOR_SPREAD = 30
-_UNLISTED = Mistake(
-    "input-unlisted", "{share} of the rows have {values} in column {column!r}, which the job does not list", "{advice}",
-    CALLER,
-)  # fmt: skip
+_OTHER_UNIT = 50
+"""From this factor in center and spread, a column has another unit. Cents stay above it, though the list rounds."""
+_SPOILED = 10
+"""A member with a twentieth of the rows, in a unit 50 times smaller, widens the pooled spread by more than this."""
+_USUAL_CODE = re.compile(r"-.*|0|(99+|88+|77+)\d?(\.9+)?|255|32767|65535|2147483647")
 _UNMARKED = Mistake(
     "input-unmarked",
     "{share} of the rows lack a value in column {column!r}, which gets no indicator because the trial's rows had none",
-    "to mark them, have the job proposed from a trial with such rows",
+    "to mark them, have the job proposed after a survey",
     CALLER,
 )
 _FAR = Mistake(
     "input-far",
     "column {column!r} lies near {median:.4g} with a spread of {spread:.3g}, but the job lists {center:.4g} and "
     "{scale:.3g}",
-    "check for another unit or a code for missing values before you train, because the job's totals are final",
+    "convert it if it has another unit, or read a code for missing values with na_values=",
     CALLER,
 )
 _CODE = Mistake(
     "input-far",
     "{share} of the rows have {value:g} in column {column!r}, but the job lists it near {center:.4g} with a spread of "
     "{scale:.3g}",
-    "if that is a code for missing values, read it with na_values= before you train, because totals are final",
+    "if that is a code for missing values, read it with na_values=",
     CALLER,
 )
-_FEW_VALUES = Mistake(
-    "input-few",
-    f"fewer than {FEW_ROWS} rows have a value in {{columns}}, so the totals can show these values to another member",
-    "to withhold them, mark them as missing before you train, because totals are final",
+_SPOILED_TOTALS = Mistake(
+    "input-spoiled",
+    "the job's totals give column {column!r} {ratio:.0f} times the spread of this member's rows and of the job's list, "
+    "so the model would ignore it; a member has summed it in another unit, or with a code for missing values",
+    "once all files are right, propose a new job --like the trial, since --continue keeps the totals",
     CALLER,
 )
 _OTHER_CATEGORIES = Mistake(
@@ -56,11 +61,7 @@ _OTHER_CATEGORIES = Mistake(
 )
 
 
-def check_branch(table: Table, branch: Branch, listed: ListedBranch) -> Iterator[Mistake]:
-    """Yield one mistake for all columns whose totals would show single rows, and one for replaced categories."""
-    scaled = [feature.name for feature in listed.features if feature.center is not None]
-    if few := [repr(name) for name in scaled if 0 < len(table.sample(name, branch.marker)) < FEW_ROWS]:
-        yield _FEW_VALUES.format(columns=some(few))
+def check_written_categories(branch: Branch, listed: ListedBranch, tell: Tell) -> None:
     written = branch.encoder.categories if branch.has_written_categories else ()
     others = [
         repr(feature.name)
@@ -68,44 +69,55 @@ def check_branch(table: Table, branch: Branch, listed: ListedBranch) -> Iterator
         if tuple(each for each in values if not pd.isna(each)) != feature.categories
     ]
     if others:
-        yield _OTHER_CATEGORIES.format(columns=some(others))
+        tell(_OTHER_CATEGORIES.format(columns=some(others)))
 
 
-def unlisted_values(table: Table, feature: Feature, branch: Branch, listed: ListedBranch) -> dict[Any, int]:
-    """Return the rows by value that the encoder will not know. Missing ones are under NaN, or the imputed constant."""
-    if branch.encoder is None:
-        return {}
-    counted = table.counted(feature.name, branch.marker)
-    known = set(feature.categories or ())
-    unlisted = {value: count for value, count in counted.values.items() if value not in known}
-    if counted.missing and branch.strategy == "constant":
-        imputed = fill_value(branch.imputer, listed.features)
-        if imputed not in known and (feature.is_written or not feature.has_missing):
-            unlisted[imputed] = unlisted.get(imputed, 0) + counted.missing
-    elif counted.missing and not branch.imputer and not feature.has_missing:
-        unlisted[np.nan] = counted.missing
-    return unlisted
-
-
-def check_feature(
-    table: Table, feature: Feature, branch: Branch, listed: ListedBranch, cover: str
-) -> Iterator[Mistake]:
-    """Yield what differs from the list. `cover` is the argument that would make the encoder know all values.
+def check_feature(table: Table, feature: Feature, branch: Branch, tell: Tell) -> None:
+    """Tell how a column's numbers and gaps differ from the list.
 
     Raises:
-        InvalidConfig: numbers are text, or an encoder that tolerates no unknown value would get one.
+        InvalidConfig: numbers are text, or have another unit or a code for missing values.
     """
     if feature.center is not None:
-        yield from _check_size(feature, table.sample(feature.name, branch.marker))
+        _check_size(feature, table.sample(feature.name, branch.marker), tell)
     elif feature.kind == "number":
         table.numbers(feature.name)
     elif branch.encoder and not branch.imputer and not branch.is_label:
         _verify_text(table, feature)
-    if unlisted := unlisted_values(table, feature, branch, listed):
-        yield from _check_unlisted(feature, branch, unlisted, len(table), cover)
     if branch.has_indicator and not feature.has_missing:
         share = table.missing(feature.name, branch.marker) / len(table)
-        yield from _if_frequent(_UNMARKED.format(share=_percent(share), column=feature.name), share)
+        tell_if_frequent(_UNMARKED.format(share=percent(share), column=feature.name), share, tell)
+
+
+def check_categories(
+    own: OwnList, feature: Feature, branch: Branch, listed: ListedBranch, tell: Tell, *, is_fixed: bool
+) -> None:
+    """Compare the values that reach an encoder with those that it will know."""
+    known = set(feature.categories or ())
+    if branch.strategy == "constant":
+        takes_gaps = fill_value(branch.imputer, listed.features) in known or (
+            feature.has_missing and not feature.is_written
+        )
+    else:
+        takes_gaps = feature.has_missing
+    if takes_gaps:
+        known.add(GAP)
+    check_unlisted(own, known, tell=tell, is_fixed=is_fixed, is_chosen=branch.has_written_categories)
+
+
+def spoiled_totals(feature: Feature, pooled: Numbers, own: Floats) -> Mistake | None:
+    """Return the mistake if the totals suit neither the list nor this member's sorted values of a column."""
+    if len(own) < FEW_ROWS or not feature.scale:
+        return None
+    if pooled.variance:
+        spread = max(feature.scale, float(own.std()))
+        # A long tail at another member widens the spread, too, but hardly moves the mean.
+        has_moved = abs(pooled.mean - own.mean()) > spread
+        ratio = pooled.variance**0.5 / spread if has_moved else 0.0
+    else:
+        low, high = pooled.extremes()
+        ratio = (high.value - low.value) / max(_FAR_SCALES * feature.scale, own[-1] - own[0])
+    return _SPOILED_TOTALS.format(column=feature.name, ratio=ratio) if ratio >= _SPOILED else None
 
 
 def _verify_text(table: Table, feature: Feature) -> None:
@@ -117,52 +129,7 @@ def _verify_text(table: Table, feature: Feature) -> None:
         )
 
 
-def _check_unlisted(
-    feature: Feature, branch: Branch, unlisted: dict[Any, int], rows: int, cover: str
-) -> Iterator[Mistake]:
-    values = sorted(unlisted, key=lambda value: -unlisted[value])
-    by_plain_form = {_plain(category): category for category in feature.categories or ()}
-    similar = next((value for value in values if _plain(value) in by_plain_form), None)
-    if similar is not None:
-        advice = f"if {similar!r:.40} means {by_plain_form[_plain(similar)]!r:.40}, write it so"
-    elif branch.is_label and pd.isna(values[0]):
-        advice = "drop the rows without a label"
-    elif branch.is_label:
-        advice = f"correct or drop these rows, or have the job proposed with {cover or 'a list of all classes'}"
-    elif branch.tolerates_unknown:
-        advice = f"they count as unknown, unless the job is proposed with {cover or 'all values in categories='}"
-    else:
-        advice = f"correct them, or have the job proposed with handle_unknown= or {cover or 'all in categories='}"
-    share = sum(unlisted.values()) / rows
-    shown = some([f"{value!r:.40}" for value in values])
-    mistake = _UNLISTED.format(share=_percent(share), values=shown, column=feature.name, advice=advice)
-    if not branch.tolerates_unknown:
-        raise refused(mistake.text)
-    yield from _if_frequent(mistake, share)
-
-
-def _if_frequent(mistake: Mistake, share: float) -> Iterator[Mistake]:
-    """Yield a mistake of many rows. One of a few is only printed."""
-    if share >= WARNED_SHARE:
-        yield mistake
-    elif share:
-        sys.stderr.write(f"{CALLER}: {mistake.problem}\n")
-
-
-def _plain(value: Any) -> str:
-    """Return a value without its case, spaces and type."""
-    text = "".join(str(value).split()).casefold()
-    try:
-        return repr(float(text))
-    except ValueError:
-        return text
-
-
-def _percent(share: float) -> str:
-    return f"{100 * share:.3g} %" if share >= 0.1 else f"{100 * share:.2g} %"
-
-
-def _check_size(feature: Feature, sample: Floats) -> Iterator[Mistake]:
+def _check_size(feature: Feature, sample: Floats, tell: Tell) -> None:
     center = feature.center or 0.0
     if len(sample) < FEW_ROWS or (sample[0] >= 0 and sample[-1] <= 1 and np.isin([center, *sample], (0, 1)).all()):
         return
@@ -172,18 +139,35 @@ def _check_size(feature: Feature, sample: Floats) -> Iterator[Mistake]:
     is_far = abs(median - center) > _FAR_SCALES * scale
     if spread and len(sample) >= _FEWEST_FOR_SPREAD and feature.scale:
         is_far |= not 1 / _FAR_SPREAD <= spread / scale <= _FAR_SPREAD
-    if is_far:
-        yield _FAR.format(median=median, spread=spread, **figures)
+    finding = _FAR.format(median=median, spread=spread, **figures) if is_far else None
+    if finding and _has_other_unit(feature, median, spread):
+        stop(finding)
         return
     for value in (sample[0], sample[-1]):
         if (rows := _isolated_rows(sample, value)) > 1 and abs(value - center) > 2 * _FAR_SCALES * scale:
-            yield _CODE.format(share=_percent(rows / len(sample)), value=value, **figures)
+            code = _CODE.format(share=percent(rows / len(sample)), value=value, **figures)
+            if feature.scale and _USUAL_CODE.fullmatch(f"{value:.12g}"):
+                stop(code)
+                return
+            finding = finding or code
+    if finding:
+        tell(finding)
+
+
+def _has_other_unit(feature: Feature, median: float, spread: float) -> bool:
+    if not (spread and feature.scale):
+        return False
+    # A center nearer to zero than the spread says nothing of the unit.
+    factors = spread / feature.scale, max(abs(median), spread) / max(abs(feature.center or 0.0), feature.scale)
+    return min(factors) >= _OTHER_UNIT or max(factors) <= 1 / _OTHER_UNIT
 
 
 def _isolated_rows(sample: Floats, end: float) -> int:
     """Return how many rows have the value at one end of a sorted sample, if it lies far from all others; else 0."""
     others = sample[sample != end]
-    if not len(others) or others[0] == others[-1]:
+    if not len(others):
+        return len(sample)
+    if others[0] == others[-1]:
         return 0
     gap = min(abs(end - others[0]), abs(end - others[-1]))
     return len(sample) - len(others) if gap > others[-1] - others[0] else 0

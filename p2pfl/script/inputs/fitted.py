@@ -20,11 +20,12 @@ from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, MaxAbsScaler, RobustScaler, StandardScaler
 
-from p2pfl.core.inputs import Feature, ListedBranch, ListedTransformer
+from p2pfl.core.inputs import FEW_ROWS, Feature, ListedBranch, ListedTransformer
 from p2pfl.script.inputs.pooled import Estimate, Numbers
 from p2pfl.script.inputs.steps import CALLER, Branch, Layout, is_dropped, refused, steps_in
 from p2pfl.script.inputs.table import Table, naming_failure, through
 from p2pfl.script.inputs.tally import Tally
+from p2pfl.script.inputs.text import fit_text
 from p2pfl.script.warning import Mistake
 
 TOLERANCE = 0.05
@@ -46,7 +47,10 @@ _UNCENTERED = Mistake(
     CALLER,
 )
 _EMPTY = Mistake(
-    "input-empty", "no member has a value in column {column!r}, so it keeps the trial's center", "leave it out", CALLER
+    "input-empty",
+    f"no member has {FEW_ROWS} values in column {{column!r}}, so it keeps the trial's center",
+    "leave it out",
+    CALLER,
 )
 _UNKNOWN_MODE = Mistake(
     "input-unlisted-mode",
@@ -81,7 +85,9 @@ def fit_by_list(
         for step in branch.steps:  # An earlier fit may have called `_precede`.
             vars(step).pop("transform", None)
         _fit_branch(branch, listed.branches[0], totals[0], table, doubts)
-    if not branch.is_label and table.names != listed.columns:  # A step takes columns only in their fitted order.
+    if (
+        not (branch.is_label or branch.is_text) and table.names != listed.columns
+    ):  # A step takes columns only in their fitted order.
         if (first := next(steps_in(transformer), None)) is None:
             raise refused("the pipeline has no step that could put the columns in the job's order; add one")
         _precede(first, itemgetter(listed.columns))
@@ -115,6 +121,8 @@ def _fit_by_columns(
         columns: Any = list(entry.columns) if table.has_names else [int(column) for column in entry.columns]
         if is_dropped(part) and not table.has_names:
             columns = selection
+        elif entry.columns and not isinstance(part, str) and Branch.of(part).is_text:
+            columns = columns[0]
         resolved.append((name, part, columns))
         stand_ins.append((name, part, columns))
         if not entry.columns:
@@ -157,7 +165,7 @@ def _is_sparse(outputs: Sequence[tuple[Branch, Any]], threshold: float) -> bool:
             sizes = [len(each) for each in branch.encoder.categories_]
             drops = [None] * len(sizes) if branch.encoder.drop_idx_ is None else branch.encoder.drop_idx_
             filled += sum(1 if drop is None else 1 - 1 / size for size, drop in zip(sizes, drops, strict=True))
-        else:
+        elif not branch.is_text:
             filled += output.shape[1]
     width = sum(output.shape[1] for _, output in outputs)
     return any(sparse.issparse(output) for _, output in outputs) and filled < threshold * width
@@ -170,16 +178,19 @@ def _fit_branch(
     features = listed.features
     if branch.is_label:
         return branch.encoder.fit(_cells(features[0].categories or ()))
+    if branch.is_text:
+        rows = fit_text(branch, totals, table.documents(listed.columns[0], _PROBE_ROWS))
+        for step in branch.after:
+            rows = through(step, rows)
+        return rows
     rows = table.select(listed.columns, _PROBE_ROWS)
     for step in branch.before:
         rows = through(step, rows)
     columns = []
     if branch.needs_numbers:
-        of_numbers = {part: total for part, total in totals.items() if part != "categories"}
-        for index, feature in enumerate(features):
-            columns.append(Numbers(feature, {part: total[index] for part, total in of_numbers.items()}))
-            if columns[-1].is_empty:
-                doubts.append((feature, _EMPTY.format(column=feature.name)))
+        columns = pooled_numbers(features, totals)
+        empty = [feature for feature, column in zip(features, columns, strict=True) if column.is_empty]
+        doubts += [(feature, _EMPTY.format(column=feature.name)) for feature in empty]
     for step in branch.fitted_steps:
         names = rows.columns if isinstance(rows, pd.DataFrame) else None
         with naming_failure(f"{type(step).__name__} on the branch of {features[0].name!r}"):
@@ -199,6 +210,14 @@ def _fit_branch(
     for step in branch.after:
         rows = through(step, rows)
     return rows
+
+
+def pooled_numbers(features: Sequence[Feature], totals: Tally) -> list[Numbers]:
+    of_numbers = {part: total for part, total in totals.items() if part != "categories"}
+    return [
+        Numbers(feature, {part: total[index] for part, total in of_numbers.items()})
+        for index, feature in enumerate(features)
+    ]
 
 
 def _fit_imputer(
@@ -244,7 +263,12 @@ def _fit_imputer(
 
 def _accept_whole_numbers(imputer: Any, rows: Any) -> None:
     """Have it convert truth values or integers that it would refuse. With a single gap, they had another type."""
-    if all(dtype.kind in "biu" for dtype in pd.DataFrame(rows).dtypes):
+    types = rows.dtypes.items() if isinstance(rows, pd.DataFrame) else ()
+    nullable = {name: float for name, dtype in types if not isinstance(dtype, np.dtype) and dtype.kind in "biuf"}
+    # Fitted on objects, it would leave pandas' NA in place, and then fail to compare it.
+    if nullable and imputer.statistics_.dtype.kind == "O" and imputer.missing_values is not pd.NA:
+        _precede(imputer, methodcaller("astype", nullable))
+    elif all(dtype.kind in "biu" for dtype in pd.DataFrame(rows).dtypes):
         try:
             imputer.transform(rows)
         except ValueError:

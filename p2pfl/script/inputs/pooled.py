@@ -74,6 +74,7 @@ class Numbers:
         self.name = feature.name
         self._center = feature.center or 0.0
         self._unit = unit_of(feature)
+        self._has_outer_ends = feature.has_outer_ends
         self._is_whole = not totals.get("fractions")
         self.count = max(0, int(totals.get("count", 0)))
         self.missing = max(0, int(totals.get("missing", 0)))
@@ -129,7 +130,10 @@ class Numbers:
     def extremes(self) -> tuple[Estimate, Estimate]:
         if self._extremes.is_empty:
             return Estimate.exact(self._center), Estimate.exact(self._center)
-        return self._extremes.quantile(0), self._extremes.quantile(1)
+        low, high = self._extremes.quantile(0), self._extremes.quantile(1)
+        if self._has_outer_ends:  # so that no row is scaled beyond the range
+            return low._replace(value=low.low), high._replace(value=high.high)
+        return low, high
 
     def add(self, value: Estimate, rows: int) -> None:
         """Count further rows with one value, such as the imputed ones."""

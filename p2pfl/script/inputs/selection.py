@@ -17,9 +17,14 @@ def selected_columns(layout: Layout, table: Table) -> list[list[str]]:
     if layout.by_columns is None:
         return [table.names]
     selected = []
-    for name, part, selection in layout.by_columns.transformers:
+    for (name, part, selection), branch in zip(layout.by_columns.transformers, layout.branches, strict=False):
         with naming_failure(f"the selection of columns for {name!r}"):
-            columns = _resolved(selection(table.rows) if callable(selection) else selection, table, is_dropped(part))
+            chosen = selection(table.rows) if callable(selection) else selection
+            if branch is not None and branch.is_text:
+                if not np.isscalar(chosen):
+                    raise refused(f"HashingVectorizer takes one column; select it for {name!r} without brackets")
+                chosen = [chosen]
+            columns = _resolved(chosen, table, is_dropped(part))
         selected.append(columns)
     taken = {column for columns in selected for column in columns}
     selected.append([name for name in table.names if name not in taken])

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from sklearn.compose import ColumnTransformer
+from sklearn.feature_extraction.text import CountVectorizer, HashingVectorizer, TfidfTransformer
 from sklearn.impute import SimpleImputer
 from sklearn.pipeline import Pipeline
 from sklearn.preprocessing import (
@@ -53,6 +54,9 @@ _ALLOWED = {
     SimpleImputer: "missing_values strategy fill_value copy add_indicator keep_empty_features",
     **_SCALERS,
     **_ENCODERS,
+    HashingVectorizer: "input encoding decode_error strip_accents lowercase preprocessor tokenizer stop_words "
+    "token_pattern ngram_range analyzer n_features binary norm alternate_sign dtype",
+    TfidfTransformer: "norm use_idf smooth_idf sublinear_tf",
 }
 """The parameters that may differ from their defaults. Subclasses and later parameters may fit anything."""
 _STRATEGIES: dict[str, tuple[Part, ...]] = {
@@ -81,6 +85,8 @@ class Branch:
     imputer: Any = None
     scaler: Any = None
     encoder: Any = None
+    vectorizer: Any = None
+    tfidf: Any = None
     after: list[Any] = field(default_factory=list)
 
     @classmethod
@@ -91,6 +97,9 @@ class Branch:
             _verify_allowed(step)
             if type(step) in _STATELESS:
                 (branch.after if branch.fitted_steps else branch.before).append(step)
+                continue
+            if type(step) in (HashingVectorizer, TfidfTransformer) or branch.is_text:
+                branch._add_for_text(step)
                 continue
             if branch.after or branch.scaler or branch.encoder or (branch.imputer and type(step) is SimpleImputer):
                 raise refused(
@@ -113,9 +122,25 @@ class Branch:
             raise refused("LabelEncoder takes one column by itself; use OrdinalEncoder among other steps")
         return branch
 
+    def _add_for_text(self, step: Any) -> None:
+        if type(step) is HashingVectorizer and not self.steps:
+            self.vectorizer = step
+        elif type(step) is TfidfTransformer and self.steps in ([], [self.vectorizer]):
+            self.tfidf = step
+        else:
+            raise refused(
+                f"{type(step).__name__} cannot follow {type(self.steps[-1]).__name__}; for text, use "
+                "HashingVectorizer, TfidfTransformer and stateless steps, in this order"
+            )
+
     @property
     def fitted_steps(self) -> list[Any]:
-        return [step for step in (self.imputer, self.scaler, self.encoder) if step is not None]
+        steps = (self.imputer, self.scaler, self.encoder, self.vectorizer, self.tfidf)
+        return [step for step in steps if step is not None]
+
+    @property
+    def is_text(self) -> bool:
+        return self.vectorizer is not None or self.tfidf is not None
 
     @property
     def steps(self) -> list[Any]:
@@ -151,12 +176,24 @@ class Branch:
         return not isinstance(getattr(self.encoder, "categories", "auto"), str)
 
     @property
+    def marks_gaps(self) -> bool:
+        """Whether missing values get an indicator or a category, if the job's list has them."""
+        return self.has_indicator or (self.encoder is not None and self.strategy != "most_frequent")
+
+    @property
+    def is_united(self) -> bool:
+        """Whether its output depends on which values or gaps the members have."""
+        return (self.needs_categories or self.has_indicator) and not self.has_written_categories
+
+    @property
     def tolerates_unknown(self) -> bool:
         return self.encoder is None or getattr(self.encoder, "handle_unknown", "error") != "error"
 
     @property
     def summed(self) -> tuple[Part, ...]:
         """What its steps need of each column."""
+        if self.is_text:
+            return ("documents", "frequencies") if self.tfidf is not None and self.tfidf.use_idf else ()
         parts = [*_STRATEGIES.get(self.strategy, ()), *_SCALED_BY.get(type(self.scaler), ())]
         if not getattr(self.scaler, "with_std", True):
             parts.remove("squares")
@@ -208,7 +245,10 @@ class Layout:
             if type(step) not in _STATELESS:
                 raise refused(f"{type(step).__name__} cannot follow a ColumnTransformer; move it into the branches")
         parts = [*(part for _, part, _ in first.transformers), first.remainder]
-        return cls(first, [None if is_dropped(part) else Branch.of(part) for part in parts], later)
+        branches = [None if is_dropped(part) else Branch.of(part) for part in parts]
+        if any(branch.is_text and branch.vectorizer is None for branch in branches if branch is not None):
+            raise refused("in a ColumnTransformer, TfidfTransformer needs HashingVectorizer before it; add that")
+        return cls(first, branches, later)
 
     @property
     def texts(self) -> list[str]:
@@ -232,6 +272,11 @@ def _verify_allowed(step: Any) -> None:
     name = type(step).__name__
     if type(step) is ColumnTransformer:
         raise refused("a ColumnTransformer must come first, and contain no other; give one all the branches")
+    if isinstance(step, CountVectorizer):  # TfidfVectorizer is one.
+        raise refused(
+            f"with {name} each site would get its own words, and a shared list of them can have a person's name; use "
+            "make_pipeline(HashingVectorizer(n_features=2**14, alternate_sign=False), TfidfTransformer())"
+        )
     if type(step) not in _ALLOWED:
         allowed = ", ".join(each.__name__ for each in _ALLOWED)
         raise refused(f"{name} cannot be fitted from one sum; leave it out, or use {allowed}")

@@ -13,14 +13,17 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 from scipy import sparse
+from sklearn.preprocessing import FunctionTransformer, PolynomialFeatures
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.core.inputs import FEW_ROWS
+from p2pfl.core.inputs import FEW_ROWS, MAX_COLUMNS
 from p2pfl.core.text import printable
 from p2pfl.script.inputs.steps import Branch, refused
 
 SAMPLE = 4096
 """So many rows give a median to about 2 % of the deviation."""
+_LONE_ROWS = 8
+"""So many rows are also transformed by themselves, to see whether a step is stateless."""
 Floats = NDArray[np.float64]
 
 
@@ -69,6 +72,17 @@ class Table:
         if array.ndim != 1 and array.shape[1:] != (1,):
             raise refused(f"LabelEncoder got the shape {list(array.shape)}; give it one column, or a list of classes")
         return cls(array.reshape(len(array), 1), "the labels")
+
+    @classmethod
+    def of_texts(cls, texts: Any) -> "Table":
+        """Return the argument of `HashingVectorizer` as a table of one column without a name."""
+        if isinstance(texts, str | pd.DataFrame) or getattr(texts, "ndim", 1) != 1:
+            raise refused(f"HashingVectorizer got a {type(texts).__name__}; give it a list or one column of texts")
+        return cls(pd.Series(list(texts), dtype=object).to_frame(0), "the texts")
+
+    def documents(self, name: str, rows: int | None = None) -> Any:
+        """Return a column of texts, with all rows or the first ones."""
+        return np.asarray(self.column(name)[:rows], object)
 
     def verify_positions(self) -> None:
         """Refuse a DataFrame whose labels are neither texts nor positions, since the list could not compare them."""
@@ -159,6 +173,18 @@ class Table:
         return self._counted[key]
 
 
+class Counts(Table):
+    """The argument of a lone `TfidfTransformer`, [documents, words], as a table of one column."""
+
+    def __init__(self, counts: Any) -> None:
+        with naming_failure("TfidfTransformer"):
+            self._counts = sparse.csr_matrix(counts)
+        super().__init__(np.zeros((self._counts.shape[0], 1)), "the counts")
+
+    def documents(self, name: str, rows: int | None = None) -> Any:  # noqa: ARG002 - it has one column
+        return self._counts[:rows]
+
+
 def is_code(marker: Any) -> bool:
     """Return whether a number other than NaN stands for missing values."""
     return isinstance(marker, Real) and not math.isnan(marker)
@@ -239,9 +265,19 @@ def features_of(table: Table, branch: Branch, columns: Sequence[str]) -> tuple[T
         return table, list(columns)
     rows = table.select(columns)
     for step in branch.before:
+        if type(step) is PolynomialFeatures:  # Its result may not fit into the memory.
+            with naming_failure("PolynomialFeatures"):
+                width = step.fit(np.zeros((1, rows.shape[1]))).n_output_features_
+            _verify_width(branch, width)
         rows = through(step, rows)
     result = Table(rows, f"the results of {type(branch.before[-1]).__name__}")
+    _verify_width(branch, len(result.names))
     return result, result.names
+
+
+def _verify_width(branch: Branch, width: int) -> None:
+    if width > MAX_COLUMNS:
+        raise refused(f"{branch.text:.200} makes {width:,} columns, and may make {MAX_COLUMNS:,}; select fewer")
 
 
 def through(step: Any, rows: Any) -> Any:
@@ -252,13 +288,32 @@ def through(step: Any, rows: Any) -> Any:
         pieces = slice(few), slice(-few, None)  # One alone may have the maximum by which a function divides.
         step.fit(rows[:few].copy())
         of_pieces = [step.transform(rows[piece].copy()) for piece in pieces]
+        originals = rows[:SAMPLE].copy()  # A function may change its argument.
         result = step.transform(rows)
-        if not all(_are_equal(own, result[piece]) for own, piece in zip(of_pieces, pieces, strict=True)):
+        pairs = [(own, result[piece]) for own, piece in zip(of_pieces, pieces, strict=True)]
+        if type(step) is FunctionTransformer:  # Each half may have all the categories that a function numbers.
+            pairs += [(step.transform(_twice(originals, row)), _twice(result, row)) for row in _unlike_rows(result)]
+        if not all(_are_equal(*pair) for pair in pairs):
             raise refused(
                 f"{name}'s result for a row depends on the other rows, and so would differ between members; use a "
                 "scaler, imputer or encoder for that"
             )
     return result
+
+
+def _unlike_rows(result: Any) -> list[int]:
+    """Return the positions of the first few rows that differ from each other."""
+    if sparse.issparse(result):
+        return list(range(min(_LONE_ROWS, result.shape[0])))
+    is_repeated = pd.DataFrame(result[:SAMPLE]).iloc[:, :_LONE_ROWS].astype(str).duplicated()
+    return np.flatnonzero(~is_repeated.to_numpy())[:_LONE_ROWS].tolist()
+
+
+def _twice(rows: Any, position: int) -> Any:
+    """Return one row as a table of two, since a function may squeeze a single one."""
+    if isinstance(rows, pd.DataFrame | pd.Series):
+        return rows.iloc[[position, position]].reset_index(drop=True)
+    return (rows.tocsr() if sparse.issparse(rows) else np.asarray(rows))[[position, position]]
 
 
 def _are_equal(one: Any, other: Any) -> bool:

@@ -6,10 +6,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.inputs import Feature, Part
+from p2pfl.core.inputs import FEW_ROWS, Feature, Part
 from p2pfl.script.inputs.grids import EXTREME_WORDS, EXTREMES, HISTOGRAM, highest_words, unit_of
 from p2pfl.script.inputs.steps import Branch, refused
 from p2pfl.script.inputs.table import Floats, Table, is_code, stray_gaps
+from p2pfl.script.inputs.text import tally_text
 
 Tally = dict[Part, NDArray[Any]]
 """The part `categories` is flat: the counts of one feature's categories and of all others, then the next feature's."""
@@ -22,6 +23,8 @@ _LARGEST = 1e30
 
 def tally(table: Table, features: Sequence[Feature], branch: Branch) -> Tally:
     """Return the parts that a branch needs. Raises `InvalidConfig` for a value that its steps cannot take."""
+    if branch.is_text:
+        return tally_text(branch, table.documents(features[0].name))
     parts: Tally = {}
     if branch.needs_numbers:
         groups = [
@@ -36,13 +39,15 @@ def tally(table: Table, features: Sequence[Feature], branch: Branch) -> Tally:
 
 def _category_counts(table: Table, feature: Feature, marker: Any) -> NDArray[np.int64]:
     counts = table.counted(feature.name, marker).values
+    if sum(counts.values()) < FEW_ROWS:
+        counts = {}
     listed = [counts.get(category, 0) for category in feature.categories or ()]
     return np.array([*listed, sum(counts.values()) - sum(listed)], np.int64)
 
 
 def _tally_numbers(table: Table, features: Sequence[Feature], branch: Branch) -> Tally:
     summed = branch.summed
-    columns = [table.numbers(feature.name) for feature in features]
+    columns = [_shared_numbers(table, feature.name, branch.marker) for feature in features]
     centers = np.array([[feature.center or 0.0] for feature in features])
     units = np.array([[unit_of(feature)] for feature in features])
     low, high = np.full((2, len(features)), np.nan)
@@ -77,6 +82,14 @@ def _tally_numbers(table: Table, features: Sequence[Feature], branch: Branch) ->
     if "extremes" in summed:
         parts["extremes"] = np.array([_extremes(*each) for each in zip(features, low, high, strict=True)])
     return parts
+
+
+def _shared_numbers(table: Table, name: str, marker: Any) -> NDArray[Any]:
+    """Return a column. If it has only a few values they count as missing, since the totals could show each."""
+    column = table.numbers(name)
+    if not 0 < len(table.sample(name, marker)) < FEW_ROWS:
+        return column
+    return np.full(len(column), marker if is_code(marker) else np.nan)
 
 
 def _block(columns: Sequence[NDArray[Any]], features: Sequence[Feature], marker: Any) -> Floats:

@@ -67,6 +67,7 @@ class JobPeer:
         own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
         self._home = home_of(own_job)
         self._charter = own_job.charter
+        self.is_continued = own_job.continues is not None
         if own_job.continues is not None and handle.state.is_open:
             earlier = JobFolder.of(self._consortium.file.home, own_job.continues)
             carry_statistics(earlier.path / RUN_FOLDER, self._home.run_path)

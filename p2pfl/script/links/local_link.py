@@ -21,9 +21,12 @@ from p2pfl.node.jobs.training.script.messages import (
     Train,
     TrainAnswer,
 )
-from p2pfl.node.jobs.training.script.values import Values, metrics_fault
+from p2pfl.node.jobs.training.script.values import Values, checked_statistics, describe_statistics, metrics_fault
+from p2pfl.script.inputs.own_lists import has_own_lists
 from p2pfl.script.links.peer_link import Load, Move, Terms
+from p2pfl.script.links.tensor_keys import kept_by_baseline
 from p2pfl.script.mistakes.zero_statistics import check_zeros
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.privacy.rules import statistics_for
 
 
@@ -55,11 +58,22 @@ class LocalLink:
         self._trained: Mapping[str, RawTensor] = {}
         self._kept = Kept(0, Evaluated({}), {})
         self._final_metrics: Values = {}
+        self._own: dict[str, str] = {}
 
     def terms(self) -> Terms:
         return self._terms
 
+    def keep_own(self, weights: Weights) -> dict[str, str]:
+        """Be a site's baseline, which loads no other site's buffers or shapes. Return those tensors' keys by name."""
+        self._own = kept_by_baseline(weights, self._terms, has_own_lists=has_own_lists())
+        shapes = weights.shapes()
+        own_shapes = {name: list(shapes[key]) for name, key in self._own.items()}
+        self._terms = replace(self._terms, shapes=self._terms.shapes | own_shapes)
+        return self._own
+
     def secure_sum(self, values: Values) -> Values:
+        if has_own_lists() and not self._terms.charter.is_private_script:  # The shapes may follow from these.
+            return checked_statistics(describe_statistics(values), values)
         values = statistics_for(self._terms.charter, values)
         check_zeros(self._terms.charter, values, run=None)
         return values
@@ -100,7 +114,7 @@ class LocalLink:
         return None if noise is None else noise.draw_count(hello.examples or 0)
 
     def _after_evaluation(self, evaluation: Evaluated) -> Request | None:
-        listed = self._terms.charter.shared_metrics
+        listed = {} if has_own_lists() else self._terms.charter.shared_metrics
         if (
             listed
             and not evaluation.withheld
@@ -148,7 +162,7 @@ class LocalLink:
         return self._final_metrics
 
     def initial_model(self) -> Mapping[str, RawTensor]:
-        return read_raw_tensors(Path(self._terms.initial))
+        return {name: raw for name, raw in read_raw_tensors(Path(self._terms.initial)).items() if name not in self._own}
 
     def disconnect(self) -> None:
         """Do nothing: a new loop repeats the unfinished round."""

@@ -11,6 +11,7 @@ from p2pfl.script.links.alone.link import open_alone_link
 from p2pfl.script.links.job_choice import job_to_join
 from p2pfl.script.links.remote.command import run_command, via
 from p2pfl.script.links.remote.link import RemoteLink
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import ALONE
 
 FOLDER = "P2PFL_FOLDER"
@@ -38,10 +39,10 @@ def folder_and_job(folder: str | Path | None, job: str | None, caller: str = "p2
     return Path(folder), job
 
 
-def open_link(folder: Path, job: str | None) -> AbstractContextManager[peer_link.Link]:
+def open_link(folder: Path, job: str | None, weights: Weights | None = None) -> AbstractContextManager[peer_link.Link]:
     """Return the context of the link of the one process that trains for a member. `P2PFL_VIA` replaces `folder`."""
     if ALONE in os.environ:  # First, so that not even a script which names its folder reaches a peer.
-        return open_alone_link(Path(os.environ[ALONE]))
+        return open_alone_link(Path(os.environ[ALONE]), weights)
     if command := via():
         return closing(RemoteLink(partial(run_command, command), job))
     return peer_link.open_link(folder, job_to_join(folder) if job is None else job)

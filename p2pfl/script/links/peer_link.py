@@ -25,7 +25,7 @@ from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, 
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
 from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
-from p2pfl.node.disk.shared_values import CHANGED, changed_statistic, final_evaluation, stored_totals
+from p2pfl.node.disk.shared_values import changed_statistic, changed_text, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, read_text, write_quickly
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.ending import model_warning
@@ -96,6 +96,7 @@ class Terms:
         only_warns: whether the job has completed a round under a release before 0.11.0. No mistake then stops a
             script, since a correction amid the job may not fit what it has stored.
         fault: once the job is done, the fields of its `result_fault`; empty if it has none.
+        is_continued: whether the job begins with the model of an earlier one.
     """
 
     charter_text: str
@@ -108,6 +109,12 @@ class Terms:
     inputs: str = ""
     only_warns: bool = False
     fault: list[str] = field(default_factory=list)
+    is_continued: bool = False
+
+    @property
+    def has_trained_model(self) -> bool:
+        """Whether the job continues or evaluates a model, which needs the inputs that it was trained with."""
+        return self.is_continued or not self.charter.training.rounds
 
     @cached_property
     def charter(self) -> Charter:
@@ -281,7 +288,8 @@ class PeerLink:
         terms = read_terms(home.charter_path)
         fault = result_fault(home.run_path, terms.charter) if self._is_done else None
         fields = [] if fault is None else [fault.kind, fault.problem, fault.advice]
-        return replace(terms, only_warns=_has_earlier_rounds(home.run_path), fault=fields)
+        is_continued = isinstance(self._peer, JobPeer) and self._peer.is_continued
+        return replace(terms, only_warns=_has_earlier_rounds(home.run_path), fault=fields, is_continued=is_continued)
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`.
@@ -312,7 +320,7 @@ class PeerLink:
         if totals is None:
             raise InvalidConfig(f"{self._run}: the finished job's totals are gone; ask another member for its export")
         changed = changed_statistic(self._run, values)
-        return Totals(dict(totals), [] if changed is None else [CHANGED.format(name=changed)])
+        return Totals(dict(totals), [] if changed is None else [changed_text(changed)])
 
     def final_metrics(self) -> Values:
         """See `Link.final_metrics`."""

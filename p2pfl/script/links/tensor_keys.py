@@ -60,6 +60,20 @@ def _other_shape(weights: Weights, terms: Terms, key: str, name: str) -> Invalid
     return InvalidConfig(f"{_differs(terms, how)}. {_SIZE_FROM_DATA}")
 
 
+def kept_by_baseline(weights: Weights, terms: Terms, *, has_own_lists: bool) -> dict[str, str]:
+    """Return the keys, by the charter's names, of the tensors that a site alone would not take from the initial model.
+
+    These are its buffers, but for batch norm's statistics; and with its own lists, the tensors of other shapes.
+    """
+    shapes = weights.shapes()
+    buffers = set(terms.buffers) - set(running_statistics(terms.buffers))
+    return {
+        name: key
+        for key, name in _names_by_key(shapes, terms.shapes).items()
+        if (name in buffers if list(shapes[key]) == terms.shapes[name] else has_own_lists)
+    }
+
+
 def _verify_buffers(weights: Weights, terms: Terms, keys: Mapping[str, str]) -> None:
     """Refuse a start file whose names, ties or list of buffers would exempt other tensors from the norm bound."""
     buffers = {name: keys[name] for name in terms.buffers if name in keys}

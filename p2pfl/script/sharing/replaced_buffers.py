@@ -29,7 +29,7 @@ class ReplacedBuffers:
         """Raise `InvalidConfig` for one that the job keeps constant. All ranks call it before the model is loaded."""
         own = read(sorted(set(terms.buffers) - (set(running_statistics(terms.buffers)) - set(terms.constants))))
         initial = link.initial_model() if own else {}
-        self._names = [name for name, raw in own.items() if _differ(raw, initial[name])]
+        self._names = [name for name, raw in own.items() if name in initial and _differ(raw, initial[name])]
         if constants := [name for name in self._names if name in terms.constants]:
             raise InvalidConfig(_REPLACED.format(name=constants[0]))
 

@@ -45,26 +45,33 @@ _listings: dict[Member, tuple[str | None, Listing]] = {}
 
 
 def fit(
-    transformer: Transformer, rows: Any, *, folder: str | Path | None = None, job: str | None = None
+    transformer: Transformer,
+    rows: Any,
+    *,
+    persons: Any = None,
+    folder: str | Path | None = None,
+    job: str | None = None,
 ) -> Transformer:
     """Fit a transformer of scikit-learn as on the pooled rows of all members. Call it before `join`.
 
         inputs = p2pfl.fit(make_column_transformer((StandardScaler(), numbers), (OneHotEncoder(), texts)), frame)
         x = inputs.transform(frame)
 
-    A trial lists the columns and categories for the job. Each member's rows are checked against that list before
-    anything is sent. Scalers and imputers use the job's one `secure_sum`; encoders send nothing.
+    A trial lists the columns for the job, with all sites' categories as `union` finds them. Each member's rows are
+    checked against that list before anything is sent. Scalers, imputers and `TfidfTransformer` use the job's one
+    `secure_sum`; encoders send nothing.
 
     Args:
-        transformer: a scaler, `SimpleImputer`, an encoder, or a `Pipeline` or `ColumnTransformer` of these.
+        transformer: a scaler, `SimpleImputer`, an encoder, `HashingVectorizer`, `TfidfTransformer`, or a `Pipeline`
+            or `ColumnTransformer` of these.
         rows: this member's training rows, as a DataFrame or an array [rows, columns]. For `LabelEncoder`, its labels,
-            or a list of all classes. Under `torchrun`, all ranks pass all of them.
+            or a list of all classes; for text, its documents. Under `torchrun`, all ranks pass all of them.
+        persons: each row's person, [rows]. A category is then listed only if five persons have it.
         folder: as for `join`.
         job: as for `join`.
 
     Returns:
         The transformer, fitted in place. It gives equal output at all members, and needs no p2pfl once it is saved.
-        Its output and attributes, such as `mean_`, follow the job's order of columns, whatever the order in `rows`.
 
     Raises:
         InvalidConfig: a step or a parameter cannot be fitted from one sum, the rows do not fit the job's list, the job
@@ -75,7 +82,7 @@ def fit(
         raise InvalidConfig(
             f"p2pfl.fit got a {type(transformer).__name__}; give it a transformer of scikit-learn, and then the rows"
         )
-    fitted: Transformer = _pooled({"inputs": (transformer, rows)}, folder, job, "p2pfl.fit")["inputs"]
+    fitted: Transformer = _pooled({"inputs": (transformer, rows)}, folder, job, "p2pfl.fit", persons)["inputs"]
     return fitted
 
 
@@ -107,44 +114,64 @@ def secure_sum(
     return _pooled(values, folder, job, CALLER)
 
 
-def _pooled(values: Mapping[str, Any], folder: str | Path | None, job: str | None, caller: str) -> dict[str, Any]:
-    fittings = fittings_in(values)
+def _pooled(
+    values: Mapping[str, Any], folder: str | Path | None, job: str | None, caller: str, persons: Any = None
+) -> dict[str, Any]:
+    fittings = fittings_in(values, persons)
     numbers = {key: value for key, value in values.items() if key not in fittings} if fittings else values
     own = values_in(numbers) if numbers or not fittings else {}
-    member: Member | None = own_role()
-    if member is None:
-        folder, job = folder_and_job(folder, job, caller)
-        member = folder.resolve()
+    member, job = _member_and_job(folder, job, caller)
     if numbers:
         _with_numbers.add(member)
     if not fittings:
         plain: dict[str, Any] = in_form_of(values, _summed_once(member, job, own))
         return plain
+    listing = _listing(member, job, caller)
     for fitting in fittings.values():
-        of_fitting = _listing(member, job).own_values(fitting)
+        of_fitting = listing.own_values(fitting)
         if twice := own.keys() & of_fitting.keys():
             raise InvalidConfig(f"{caller}: two values have the name {min(twice)!r}; rename one")
         own |= of_fitting
-        _fitted.setdefault(member, [])
-    totals = _summed_once(member, job, values_in(own)) if own else {}
+    totals = _summed_once(member, job, values_in(own), is_for_fit=True) if own else {}
     results = in_form_of(numbers, totals)
     if member not in _joined:
         hold_records()
     has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
     for key, fitting in fittings.items():
-        results[key], doubts = fitting.fitted(totals)
-        _fitted[member].append(results[key])
+        if listing.is_survey:
+            results[key], doubts = fitting.fitted_alone(), []
+        else:
+            results[key], doubts = fitting.fitted(totals, are_carried=listing.carries_totals)
+        _fitted.setdefault(member, []).append(results[key])
         for doubt in () if has_only_own_rows else doubts:
             warn(doubt)
     return {key: results[key] for key in values}
 
 
-def _listing(member: Member, job: str | None) -> Listing:
+def listing_for(folder: str | Path | None, job: str | None, caller: str) -> Listing:
+    """Return the list of inputs of the job or trial for which the script works."""
+    return _listing(*_member_and_job(folder, job, caller), caller)
+
+
+def note_result(values: list[Any], folder: str | Path | None, job: str | None) -> None:
+    """Add a result of `union` to `fitted_for`."""
+    member, _ = _member_and_job(folder, job, "p2pfl.union")
+    _fitted.setdefault(member, []).append(values)
+
+
+def _member_and_job(folder: str | Path | None, job: str | None, caller: str) -> tuple[Member, str | None]:
+    if (role := own_role()) is not None:
+        return role, job
+    folder, job = folder_and_job(folder, job, caller)
+    return folder.resolve(), job
+
+
+def _listing(member: Member, job: str | None, caller: str) -> Listing:
     if member not in _listings or _listings[member][0] != job:
         if isinstance(member, Role):
             _listings[member] = job, Listing.of_trial(member)
         elif member in _joined:
-            raise InvalidConfig(AFTER_JOIN)
+            raise InvalidConfig(AFTER_JOIN.format(caller=caller))
         else:
             with _link_for(member, job) as link:
                 _listings[member] = job, Listing.of_job(_terms_of(link))
@@ -152,12 +179,12 @@ def _listing(member: Member, job: str | None) -> Listing:
     return _listings[member][1]
 
 
-def _summed_once(member: Member, job: str | None, own: Values) -> Values:
+def _summed_once(member: Member, job: str | None, own: Values, *, is_for_fit: bool = False) -> Values:
     summed = _sums.get(member)
     if summed is None or summed.is_used or summed.job != job:
         summed = _sums[member] = _Summed(job, encode_values(own), _totals(member, job, own))
     elif summed.values != encode_values(own):  # The same call may come again, as from Lightning's `setup`.
-        if member in _fitted:
+        if is_for_fit or any(map(is_transformer, fitted_for(member))):
             raise InvalidConfig(
                 "p2pfl.fit: a job sums once, and the script has summed other values; put all into one call, as in "
                 'p2pfl.secure_sum({"inputs": (transformer, frame), "target": (StandardScaler(), y), "rows": len(y)})'
@@ -170,7 +197,7 @@ def _summed_once(member: Member, job: str | None, own: Values) -> Values:
 
 
 def fitted_for(member: Member) -> list[Any]:
-    """Return the transformers that `fit` or `secure_sum` has returned to the script."""
+    """Return the transformers and lists that `fit`, `secure_sum` and `union` have returned to the script."""
     return _fitted.get(member, [])
 
 

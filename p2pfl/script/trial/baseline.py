@@ -17,6 +17,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Request,
 )
 from p2pfl.node.jobs.training.script.values import checked_statistics, describe_statistics
+from p2pfl.script.inputs.own_lists import has_own_lists
 from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.peer_link import Load, Terms, read_terms
 from p2pfl.script.role import Role
@@ -50,12 +51,13 @@ class BaselineLink(LocalLink):
                 'that returns a dict such as {"loss": 0.3, "examples": 200}'
             )
         self._role.wait_at("train")  # Meanwhile the launcher writes the list into the charter.
-        self._terms = _terms_for(self._role, read_terms(Path(self._role.trial, CHARTER_FILE)))
+        terms = _terms_for(self._role, read_terms(Path(self._role.trial, CHARTER_FILE)))
+        self._terms = replace(terms, shapes=self._terms.shapes)
 
 
 def baseline_sum(role: Role, values: Values) -> Values:
     """Return a baseline's own values as the totals. The first copy's give the trial its list of statistics."""
-    if not role.is_first:
+    if not (role.is_first or has_own_lists()):
         return checked_statistics(load_charter(Path(role.trial, CHARTER_FILE)).shared_statistics, values)
     listed = describe_statistics(values)
     role.tell("summed", statistics=_as_json(listed))

@@ -6,7 +6,7 @@ import time
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -71,11 +71,16 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
     role.wait_at("join")
     with ExitStack() as cleanup:
         inner: Link
+        own_buffers: dict[str, RawTensor] = {}
         if role.mode == "federated":
             inner = cleanup.enter_context(open_link(Path(role.trial, PEERS_FOLDER, role.peer), job=None))
         else:
             inner = BaselineLink(role, read_terms(Path(role.trial, CHARTER_FILE)))
-        link = TrialLink(role, inner, weights.tied())
+            if role.mode == "local-only":
+                keys = {name: key for name, key in inner.keep_own(weights).items() if name in inner.terms().buffers}
+                tensors = weights.read(list(keys.values()))
+                own_buffers = {name: replace(tensors[key], data=tensors[key].data.copy()) for name, key in keys.items()}
+        link = TrialLink(role, inner, weights.tied(), own_buffers)
         if role.mode != "federated" and not (role.site or role.is_private) and is_torch_model(weights.model):
             link.before_training = partial(_watch_batch, role, weights, cleanup)
         if "torch" in sys.modules:
@@ -110,9 +115,10 @@ class TrialLink:
         role: the copy's role.
         inner: the other link.
         tied: the further names of tied tensors, which count once in a norm.
+        own_buffers: those with which a baseline begins, in place of the initial model's.
     """
 
-    def __init__(self, role: Role, inner: Link, tied: Collection[str]) -> None:
+    def __init__(self, role: Role, inner: Link, tied: Collection[str], own_buffers: Mapping[str, RawTensor]) -> None:
         self._role = role
         self._inner = inner
         terms = inner.terms()
@@ -134,7 +140,7 @@ class TrialLink:
         self._optimizers: set[type] = set()
         self._is_reseeded = False
         self.before_training: Callable[[], None] = lambda: None
-        self._buffers = BufferWatch(terms, {} if role.mode == "federated" else inner.initial_model())
+        self._buffers = BufferWatch(terms, {} if role.mode == "federated" else {**inner.initial_model(), **own_buffers})
         role.tell("watched", unchanged=self._buffers.unchanged)
 
     def count_step(self, optimizer: object, *_: object) -> None:

@@ -10,6 +10,7 @@ from sklearn.base import clone
 
 from p2pfl.core.inputs import Inputs, parse_inputs
 from p2pfl.script.inputs.fitting import Fitting
+from p2pfl.script.inputs.listing import Listing
 from p2pfl.script.sharing.labeled import values_in
 
 
@@ -24,7 +25,9 @@ class Outcome:
 
 
 def list_for(transformer, rows):
-    entry = Fitting("inputs", clone(transformer), rows).draft([])
+    fitting, listing = Fitting("inputs", clone(transformer), rows), Listing([], [])
+    own_lists = fitting.own_lists(listing.names, None)
+    entry = fitting.draft({place: listing.drafted_categories(own) for place, own in own_lists.items()})
     return parse_inputs(Inputs(format=1, transformers=(entry,)).content(), "the list")
 
 

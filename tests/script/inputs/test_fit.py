@@ -1,6 +1,5 @@
 """`p2pfl.fit` and transformers in `secure_sum`, as a script calls them in a trial and at a member."""
 
-import warnings
 from contextlib import contextmanager
 from dataclasses import replace
 from unittest import mock
@@ -106,11 +105,11 @@ def test_nothing_is_sent_if_a_later_transformer_of_the_sum_does_not_fit(tmp_path
     assert not peer.summed
 
 
-def test_the_warning_of_another_unit_comes_before_the_sum(tmp_path):
+def test_another_unit_stops_before_the_sum(tmp_path):
     with member_after_trial(tmp_path, lambda rows: p2pfl.fit(StandardScaler(), rows[["weight"]])) as peer:
-        warnings.simplefilter("error", p2pfl.ScriptWarning)
-        with pytest.raises(p2pfl.ScriptWarning, match="another unit"):
-            p2pfl.fit(StandardScaler(), B[["weight"]] * 1000)
+        in_grams = B[["weight"]] * 1000
+        with pytest.raises(InvalidConfig, match="another unit"):
+            p2pfl.fit(StandardScaler(), in_grams)
     assert not peer.summed
 
 

@@ -25,6 +25,7 @@ from sklearn.preprocessing import (
     TargetEncoder,
 )
 
+import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from tests.script.inputs.sites import dense, distance, fit_together, patients, pooled, with_gaps
 
@@ -140,9 +141,11 @@ WITH_CELLS = {
 @pytest.mark.parametrize("case", [*EXACT, *WITH_CELLS])
 def test_all_members_get_the_fit_of_the_pooled_rows(case):
     transformer, tables = (EXACT | WITH_CELLS)[case]
+    p2pfl.allow("input-order")
     outcome = fit_together(transformer, tables)
     assert distance(outcome.fitted[0], transformer, tables) <= (1e-9 if case in EXACT else 0.05)
-    assert not outcome.warnings or "constant at the proposer" in case or "each site" in case
+    warned = [text for text in outcome.warnings if "another order" not in text]
+    assert not warned or "constant at the proposer" in case or "each site" in case
     for fitted, table in zip(outcome.fitted, tables, strict=True):
         in_first_order = table if isinstance(table, np.ndarray) else table[tables[0].columns]
         assert dense(fitted.transform(table)).tobytes() == dense(outcome.fitted[0].transform(in_first_order)).tobytes()
@@ -150,13 +153,13 @@ def test_all_members_get_the_fit_of_the_pooled_rows(case):
 
 
 @pytest.mark.parametrize("transformer", [StandardScaler(), make_pipeline(SimpleImputer(), StandardScaler())])
-def test_another_order_of_columns_gives_the_same_kind_of_object(transformer, capsys):
+def test_an_allowed_order_of_columns_gives_the_same_kind_of_object(transformer):
+    p2pfl.allow("input-order")
     first, own = A[NUMBERS], B[["ward", *NUMBERS[::-1]]]
     expected = clone(transformer).fit(pooled([first, own]))
     given = clone(transformer)
     fitted = fit_together(lambda table: given if table is own else clone(transformer), [first, own]).fitted[1]
     assert fitted is given
-    assert capsys.readouterr().err.count("follow the job's columns ('age', 'weight', 'income')") == 1
     for each in (fitted, pickle.loads(pickle.dumps(fitted))):  # noqa: S301
         assert repr(each) == repr(expected)
         scaler = each[1] if type(each) is Pipeline else each

@@ -1,5 +1,6 @@
 """What a member reads about its own file, and what the list and the totals show of the rows."""
 
+import re
 import warnings
 
 import numpy as np
@@ -9,10 +10,11 @@ from sklearn.impute import SimpleImputer
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import LabelEncoder, MinMaxScaler, OneHotEncoder, RobustScaler, StandardScaler
 
+import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import MAX_BYTES, parse_inputs, verify_public
 from p2pfl.script.inputs.fitting import Fitting
-from p2pfl.script.inputs.uncovered import Uncovered, covering_notes
+from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.warning import ScriptWarning
 from tests.script.inputs.sites import fit_together, list_for, patients, with_gaps
 
@@ -49,17 +51,68 @@ def test_a_file_that_does_not_fit_is_refused_before_there_are_values_to_send(own
     ("own", "warning"),
     [
         (B.assign(weight=B.weight * 2.2), "'weight' lies near 17"),
-        (B.assign(weight=B.weight / 1000), "but the job lists 80 and 16"),
-        (B.assign(age=B.age * 12), "'age' lies near"),
-        (with_gaps(B, "age", -999), "10 % of the rows have -999 in column 'age'"),
-        (B.assign(age=B.age[:1], weight=B.weight[:4]), "fewer than 5 rows have a value in 'age', 'weight'"),
-        (with_gaps(B, "ward", " A"), "if ' A' means 'a'"),
-        (with_gaps(B, "ward", "icu"), "10 % of the rows have 'icu'"),
+        (B.assign(age=B.age / 12), "'age' lies near"),
+        (with_gaps(B, "weight", 450), "10 % of the rows have 450 in column 'weight'"),
+        (B.assign(ward=[" A"] * 9 + [*B.ward[9:]]), "if ' A' means 'a'"),
+        (B.assign(ward=[*"cdefghijklmnopqrst", *B.ward[18:]]), "9 % of the rows .* too few rows have them"),
     ],
 )
 def test_a_file_that_may_mean_something_else_gets_one_warning(own, warning):
     (text,) = fit_together(usual(), [A, own]).warnings
-    assert warning in text
+    assert re.search(warning, text)
+
+
+@pytest.mark.parametrize(
+    ("own", "error"),
+    [
+        (B.assign(weight=B.weight / 1000), "but the job lists 80 and 16.*--allow input-far"),
+        (B.assign(weight=B.weight * 100), "'weight' lies near 78.*--allow input-far"),
+        (with_gaps(B, "age", -999), "10 % of the rows have -999 in column 'age'.*--allow input-far"),
+        (B.assign(age=B.age.where(B.age > 60, 9999)), "'age' lies near 9999.*na_values="),
+        (with_gaps(B, "ward", "icu"), "10 % of the rows have 'icu'.*--survey.*--allow input-unlisted"),
+    ],
+)
+def test_a_file_that_would_spoil_the_model_stops(own, error):
+    (listed,) = list_for(usual(), A).transformers
+    with pytest.raises(ScriptStopped, match=error):
+        Fitting("inputs", usual(), own).own_values(listed)
+
+
+@pytest.mark.parametrize(("categories", "is_fixed"), [("auto", True), ([["a", "b", "x"]], False)])
+def test_a_written_or_fixed_list_only_warns(categories, is_fixed):
+    encoder = OneHotEncoder(categories=categories, handle_unknown="ignore")
+    (listed,) = list_for(encoder, A[["ward"]]).transformers
+    told = []
+    Fitting("inputs", encoder, with_gaps(B, "ward", "icu")[["ward"]]).own_values(listed, told.append, is_fixed=is_fixed)
+    assert [("a continued job keeps its list" in mistake.advice) for mistake in told] == [is_fixed]
+
+
+@pytest.mark.parametrize("scaler", [StandardScaler(), MinMaxScaler()])
+def test_totals_in_another_unit_warn_the_others_and_stop_a_continued_job(scaler):
+    p2pfl.allow("input-far")
+    outcome = fit_together(scaler, [A[["weight"]], B[["weight"]] * 100])
+    assert any("so the model would ignore it" in text for text in outcome.warnings)
+    corrected = Fitting("inputs", scaler, B[["weight"]])
+    corrected.own_values(outcome.inputs.transformers[0])
+    with pytest.raises(ScriptStopped, match=r"column 'weight'.*new job --like the trial"):
+        corrected.fitted(outcome.totals, are_carried=True)
+
+
+@pytest.mark.parametrize(
+    "step", [StandardScaler(), RobustScaler(), MinMaxScaler(), SimpleImputer(strategy="most_frequent")]
+)
+def test_a_column_with_a_few_values_adds_nothing(step):
+    first = A[["age"]].round(-1)
+    few, none = (fit_together(step, [first, first.assign(age=first.age[:rows])]).totals for rows in (4, 0))
+    assert all(np.array_equal(few[name], none[name]) for name in none)
+
+
+def test_another_order_stops_if_the_output_has_no_names():
+    tables = [A[["age", "weight"]], B[["weight", "age"]]]
+    with pytest.raises(ScriptStopped, match=r"another order.*\['age', 'weight'\]"):
+        fit_together(StandardScaler(), tables)
+    named = fit_together(StandardScaler().set_output(transform="pandas"), tables).fitted[1]
+    assert list(named.transform(tables[1])) == ["age", "weight"]
 
 
 def test_unlike_patients_and_skewed_or_rare_values_get_no_warning():
@@ -164,7 +217,11 @@ def test_only_what_a_step_needs_is_summed(step, parts):
 
 @pytest.mark.parametrize(
     ("name", "values"),
-    [("note", np.arange(200)), ("who", np.arange(200) // 3), ("PatientID", np.arange(200) // 8)],
+    [
+        ("note", np.arange(200)),
+        ("who", np.arange(200) // 3),
+        *((name, np.arange(200) // 8) for name in ("PatientID", "name", "first_name", "record_id", "holder_id")),
+    ],
 )
 def test_an_id_is_not_listed(name, values):
     with pytest.raises(InvalidConfig, match=f"'{name}' has .* like an id"):
@@ -187,18 +244,36 @@ def test_a_list_that_the_script_takes_from_its_rows_is_checked_like_them(listed)
         listed(A.assign(who=["rare"] * 4 + [*A.ward[4:]]))
 
 
+@pytest.mark.parametrize(("name", "is_written"), [("state_name", False), ("itemId", False), ("river_name", True)])
+def test_a_name_of_things_is_no_id(name, is_written):
+    values = [f"v{number // 8}" for number in range(200)]
+    encoder = OneHotEncoder(categories=[sorted(set(values))] if is_written else "auto")
+    (feature,) = list_for(encoder, A.assign(**{name: values})[[name]]).features()
+    assert len(feature.categories) == 25
+
+
+@pytest.mark.parametrize("name", ["name", "patient_name", "record_id", "user"])
+def test_a_written_list_of_persons_with_many_rows_is_an_id(name):
+    rows = A.assign(**{name: [f"v{number // 8}" for number in range(200)]})[[name]]
+    with pytest.raises(InvalidConfig, match=r"like an id.*another name"):
+        list_for(OneHotEncoder(categories=[rows[name].unique()]), rows)
+
+
 def test_public_lists_are_neither_ids_nor_rare():
     codes = [f"C{number}" for number in range(1000)]
     rows = A.assign(code=codes[:200], day=range(200))
     with warnings.catch_warnings(action="error"):
         list_for(OneHotEncoder(categories=[codes, range(365), ["a", "b", "x", "icu"]]), rows[["code", "day", "ward"]])
-        for classes in (codes, list(range(200)), ["a", "b", "x", "icu"]):
+        for classes in (list(range(200)), ["a", "b", "x", "icu"]):
             list_for(LabelEncoder(), classes)
 
 
-def test_a_rare_category_is_left_out_or_the_proposer_is_warned():
+def test_a_rare_category_is_left_out_or_stops_an_encoder_that_needs_it():
     rows = A.assign(ward=["rare"] * 4 + [*A.ward[4:]])
     assert b"rare" not in list_for(usual(), rows).content()
+    with pytest.raises(ScriptStopped, match=r"fewer than 5 rows have 'rare'.*--allow rare-category"):
+        list_for(usual("error"), rows)
+    p2pfl.allow("rare-category")
     with pytest.warns(ScriptWarning, match="fewer than 5 rows have 'rare'"):
         assert b"rare" in list_for(usual("error"), rows).content()
 
@@ -228,20 +303,3 @@ def test_under_dp_the_list_has_only_what_the_script_has_written():
 def test_an_invalid_list_is_refused(old, new):
     with pytest.raises(InvalidConfig, match="list of inputs"):
         parse_inputs(list_for(usual(), A).content().replace(old, new, 1), "inputs.json")
-
-
-def test_the_advised_categories_cover_all_sites(tmp_path):
-    tables = [A, with_gaps(B, "ward", "icu"), with_gaps(B, "ward")]
-    listed = list_for(usual(), A).transformers[0].branches[1]
-    (note,) = covering_notes([Uncovered.of(listed, [[value]], is_label=False) for value in ("icu", np.nan)], tmp_path)
-    encoder = eval(f"OneHotEncoder({note[note.index('categories=') : -1]})")  # noqa: S307 - as a user would paste it
-    assert not fit_together(encoder, [table[["ward"]] for table in tables]).warnings
-
-
-def test_many_advised_categories_go_to_a_file(tmp_path):
-    wards = [f"病区 {number}" for number in range(250)]
-    sites = [Uncovered(["ward"], [each], is_label=False) for each in (wards[:200], wards[100:])]
-    (note,) = covering_notes(sites, tmp_path)
-    (file,) = tmp_path.iterdir()
-    assert note.endswith(f"'ward' the argument in {file}.")
-    assert eval(f"OneHotEncoder({file.read_text('utf-8')})").categories == [wards]  # noqa: S307 - as a user pastes it

@@ -22,11 +22,11 @@ from p2pfl.gossip.sharing.statistics import STATISTICS, AfterStatistics, Statist
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.shared_values import (
-    CHANGED,
     OWN_STATISTICS,
     TOTALS,
     Values,
     changed_statistic,
+    changed_text,
     next_start,
     read_values,
     write_values,
@@ -108,12 +108,10 @@ class SharedStatistics:
         run = self.home.run_path
         if (name := changed_statistic(run, values)) is None:
             return []
-        changed = CHANGED.format(name=name)
+        changed = changed_text(name)
         state = run / STATE_FOLDER
         if not any(number for number, _ in checkpoint_paths(state)):
-            raise InvalidConfig(
-                f"p2pfl.secure_sum: {changed}; start the script on the earlier data, or propose a new job"
-            )
+            raise InvalidConfig(f"{changed}; start the script on the data that it had then, or propose a new job")
         add_warning(run, changed)
         return [changed]
 

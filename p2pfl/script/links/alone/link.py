@@ -20,13 +20,16 @@ from p2pfl.script.links.alone.report import Measured, report
 from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.peer_link import Link, Load
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.optimizers.round_steps import RoundSteps
 
 
 @contextmanager
-def open_alone_link(folder: Path) -> Iterator[Link]:
+def open_alone_link(folder: Path, weights: Weights | None = None) -> Iterator[Link]:
     """Yield the link for the plan in a folder, and print the report if the script has completed its rounds."""
     link = AloneLink(folder)
+    if weights is not None and read_plan(folder).is_baseline:
+        link.keep_own(weights)
     with ExitStack() as cleanup:
         if "torch" in sys.modules:
             hooks = import_module("torch.optim.optimizer")
@@ -87,7 +90,7 @@ class AloneLink(LocalLink):
         if self._rounds_done:  # Only the first round begins from the same model as in the job.
             return
         parameters = [name for name in answer.tensors if name not in self._terms.buffers]
-        summed = [name for name in parameters if not is_personal(self._charter, name)]
+        summed = [name for name in parameters if not is_personal(self._charter, name) and name not in self._own]
         if fault := update_fault(Train(0, self.initial_model()), answer, self._charter, summed):
             raise RoundFailed(f"p2pfl.join: the job would end this script with: {fault}")
 

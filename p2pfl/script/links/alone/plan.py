@@ -2,7 +2,7 @@
 
 import json
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
@@ -30,6 +30,7 @@ class Plan:
         files: the folder of the files that the terms name.
         run: the job's run folder, which has the federated metrics once the job has begun.
         needs_persons: whether DP-SGD has to protect persons at this member.
+        is_baseline: whether the script gets its own lists and buffers, as without p2pfl, in place of the job's.
     """
 
     member: str
@@ -38,6 +39,7 @@ class Plan:
     files: str
     run: str
     needs_persons: bool = False
+    is_baseline: bool = False
 
     def save(self, folder: Path) -> dict[str, str]:
         """Write the plan into a new folder, and return the environment variables that make a script follow it."""
@@ -75,10 +77,14 @@ def plan_for(consortium: Consortium, job: str | None, rounds: int | None) -> Pla
         if opened.charter.model.inputs is not None:
             _await_file(consortium, files / INPUTS_FILE, "list of inputs")
         terms = terms_of(render_charter(opened.charter), files / CHARTER_FILE)
+        terms = replace(terms, is_continued=opened.continues is not None)
     most = terms.charter.training.rounds
     if rounds is not None and rounds > most:
         raise InvalidConfig(f"--rounds {rounds}: the job has {counted(most, 'round')}; leave it out to run all of them")
-    return Plan(consortium.name, terms, rounds or most, str(files), str(run.absolute()), person is not None)
+    is_baseline = rounds is None and not terms.has_trained_model
+    return Plan(
+        consortium.name, terms, rounds or most, str(files), str(run.absolute()), person is not None, is_baseline
+    )
 
 
 def _await_file(consortium: Consortium, path: Path, what: str) -> None:

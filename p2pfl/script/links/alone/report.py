@@ -17,6 +17,7 @@ from p2pfl.node.jobs.training.own_result import verdict_text
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, local_only, monitor_doubts, table_of
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
+from p2pfl.script.inputs.own_lists import has_own_lists
 from p2pfl.script.links.alone.plan import Plan
 
 
@@ -111,6 +112,8 @@ def _keep(run: Path, baseline: LocalBaseline) -> list[str]:
 
 
 def _fit_line(plan: Plan) -> str:
+    if has_own_lists():
+        return "the baseline has this site's own classes and categories; to check it against the job's, add --rounds 1"
     charter = plan.terms.charter
     checked = {"tensor": plan.terms.shapes, "statistic": charter.shared_statistics, "metric": charter.shared_metrics}
     checked |= {"hashed tensor": plan.terms.base}

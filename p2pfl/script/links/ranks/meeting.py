@@ -61,11 +61,11 @@ def open_ranks_link(folder: Path, job: str | None, weights: TorchWeights) -> Ite
     shares_a_peer = _do_all_ranks_join(store) and _are_one_member(store, folder, rank, size)
     if shares_a_peer:
         weights.is_first_rank = rank == 0
-        with _link_through_rank_0(store, folder, job, rank, size) as link:
+        with _link_through_rank_0(store, folder, job, rank, size, weights) as link:
             yield link
     else:
         _verify_not_sharded(weights)
-        with open_link(folder, job) as link:
+        with open_link(folder, job, weights) as link:
             yield link
 
 
@@ -97,12 +97,14 @@ def _store_for(call: str) -> Store:
 
 
 @contextmanager
-def _link_through_rank_0(store: Store, folder: Path, job: str | None, rank: int, size: int) -> Iterator[Link]:
+def _link_through_rank_0(
+    store: Store, folder: Path, job: str | None, rank: int, size: int, weights: TorchWeights | None = None
+) -> Iterator[Link]:
     """Connect all ranks with each other, and rank 0 with the peer."""
     # `peer_stack` is entered first, so that it is left last. Stopping the peer can take a while, and the other ranks
     # should learn before that why rank 0 leaves.
     with ExitStack() as peer_stack, connected_ranks(store, rank, size) as group:
-        peer = peer_stack.enter_context(open_link(folder, job)) if group.rank == 0 else None
+        peer = peer_stack.enter_context(open_link(folder, job, weights)) if group.rank == 0 else None
         yield RanksLink(group, peer)
 
 

@@ -1,0 +1,130 @@
+"""`p2pfl.relabel`: a dataset whose labels are the positions of their classes in the job's list."""
+
+import copy
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, Dataset, Subset
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.script.inputs.own_lists import own_results, shown
+from p2pfl.script.role import own_role
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
+
+CALLER = "p2pfl.relabel"
+IGNORED = -100
+"""The label of a class that the list lacks. torch's cross-entropy skips it, and no prediction equals it."""
+_PAIRS = ("samples", "imgs")
+"""torchvision's lists of files with their labels."""
+_UNLISTED = Mistake(
+    "input-unlisted",
+    "the dataset has the classes {values}, which the list lacks",
+    "give p2pfl.union the classes of all your datasets, or drop these examples",
+    CALLER,
+)
+
+
+def relabel(dataset: Any, classes: Sequence[Any]) -> Any:
+    """Return the dataset with each label replaced by the position of its class in `classes`.
+
+        classes = p2pfl.union(train_set.classes)
+        train_set, test_set = (p2pfl.relabel(each, classes) for each in (train_set, test_set))
+
+    Args:
+        dataset: one of torch that has `classes`, such as `ImageFolder`, or a `Subset` or `ConcatDataset` of such. An
+            example is a tuple whose second item is the label, or a dict with `label` or `labels`. It stays unchanged.
+        classes: the names of all classes, usually from `union`.
+
+    Returns:
+        A dataset with the new `classes`, `class_to_idx` and `targets`, and otherwise the attributes of the given one.
+
+    Raises:
+        InvalidConfig: the dataset has no `classes`, has a `target_transform`, or has a class that the list lacks.
+    """
+    names = list(classes.tolist() if hasattr(classes, "tolist") else classes)
+    if len(set(names)) < len(names):
+        raise InvalidConfig(f"{CALLER}: the classes have repeats; give it the result of p2pfl.union")
+    lacking: set[Any] = set()
+    result = _relabeled(dataset, names, lacking)
+    has_lost_labels = bool(lacking) and IGNORED in getattr(result, "targets", [IGNORED])
+    # A site alone cannot know a class that only its test set has. A trial starts such a baseline again.
+    if has_lost_labels and not (frozenset(names) in own_results and own_role() is None):
+        stop(_UNLISTED.format(values=shown(lacking)))
+    return result
+
+
+def _relabeled(dataset: Any, classes: list[Any], lacking: set[Any]) -> Any:
+    if isinstance(dataset, Subset):
+        whole = _relabeled(dataset.dataset, classes, lacking)
+        result: Any = Subset(whole, dataset.indices) if type(dataset) is Subset else copy.copy(dataset)
+        for name in ("targets", *_PAIRS):  # A trial's part keeps copies of these.
+            vars(result).pop(name, None)
+        result.dataset = whole
+        if (targets := getattr(whole, "targets", None)) is not None:
+            rows = [int(index) for index in dataset.indices]
+            vars(result)["targets"] = [targets[row] for row in rows] if isinstance(targets, list) else targets[rows]
+    elif isinstance(dataset, ConcatDataset):
+        result = ConcatDataset([_relabeled(part, classes, lacking) for part in dataset.datasets])
+        if all(hasattr(part, "targets") for part in result.datasets):
+            result.targets = [int(label) for part in result.datasets for label in part.targets]
+    else:
+        result = Relabeled(dataset, classes)
+        lacking.update(set(dataset.classes) - set(classes))
+    vars(result).update(classes=classes, class_to_idx={name: number for number, name in enumerate(classes)})
+    return result
+
+
+class Relabeled(Dataset[Any]):
+    """Translates each label as it is loaded. Other attributes, such as `transform`, are those of the dataset."""
+
+    def __init__(self, dataset: Any, classes: Sequence[Any]) -> None:
+        if getattr(dataset, "classes", None) is None:
+            raise InvalidConfig(
+                f"{CALLER}: this {type(dataset).__name__} has no classes; set that attribute to the names of its "
+                "labels, or number them with classes.index(name)"
+            )
+        if getattr(dataset, "target_transform", None) is not None:
+            raise InvalidConfig(f"{CALLER}: target_transform hides the labels; transform the batch's labels instead")
+        new = {name: number for number, name in enumerate(classes)}
+        old = getattr(dataset, "class_to_idx", None) or {name: number for number, name in enumerate(dataset.classes)}
+        vars(self).update(_source=dataset, _numbers={int(old[name]): new.get(name, IGNORED) for name in old})
+        if (targets := getattr(dataset, "targets", None)) is not None:
+            vars(self)["targets"] = self._translated(targets)
+        for name in _PAIRS:
+            pairs = getattr(dataset, name, None)
+            if isinstance(pairs, list) and all(isinstance(each, tuple) and len(each) == 2 for each in pairs):
+                vars(self)[name] = [(file, self._numbers.get(label, label)) for file, label in pairs]
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __getitem__(self, index: Any) -> Any:
+        example = self._source[index]
+        if isinstance(example, Mapping) and (keys := example.keys() & {"label", "labels"}):
+            return {**example, **{key: self._translated(example[key]) for key in keys}}
+        if isinstance(example, tuple | list) and len(example) > 1:
+            return (example[0], self._translated(example[1]), *example[2:])
+        raise InvalidConfig(f"{CALLER}: an example has no label; let the dataset return (inputs, label)")
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # `__getitems__` would load untranslated batches, and copying asks an empty object.
+            raise AttributeError(name)
+        return getattr(self._source, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._source, name, value)
+
+    def _translated(self, labels: Any) -> Any:
+        """Return a label, or a list or an array of them, in its own type."""
+        if isinstance(labels, torch.Tensor):
+            return torch.tensor(self._translated(labels.tolist()), device=labels.device)
+        if isinstance(labels, np.ndarray):
+            return np.array(self._translated(labels.tolist()))
+        if isinstance(labels, list | tuple):
+            return [self._translated(label) for label in labels]
+        if labels not in self._numbers:
+            raise InvalidConfig(f"{CALLER}: the label {labels!r:.40} is no position in the dataset's classes; add it")
+        return self._numbers[labels]

@@ -1,0 +1,93 @@
+"""`p2pfl.union`: the values that any member has, in one order."""
+
+import math
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Set
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.script.inputs.listing import Listing
+from p2pfl.script.inputs.own_lists import GAP, OwnList, is_plain_list, persons_by_value, seems_label
+from p2pfl.script.links.opening import FOLDER
+from p2pfl.script.links.remote.command import via
+from p2pfl.script.role import ALONE, own_role
+from p2pfl.script.sharing.statistics import listing_for, note_result
+from p2pfl.script.warning import script_line
+
+CALLER = "p2pfl.union"
+
+
+def union(values: Any, *, persons: Any = None, folder: str | Path | None = None, job: str | None = None) -> list[Any]:
+    """Return the classes or categories of all members, sorted and equal at each. Call it before `join`.
+
+        classes = p2pfl.union(train_set.classes)
+        items = p2pfl.union(ratings["item"])
+
+    A trial collects them from its sites, and a survey from real members. A training takes them from the job's list of
+    inputs, and sends nothing. Outside a job, and in a baseline, they are this member's own.
+
+    Args:
+        values: strings or whole numbers. Of a Series, an array or a list with repeats, [rows], a member contributes
+            those that five rows have; missing ones are skipped. It contributes all of a dataset's `classes`, or of a
+            list of up to 100 values without repeats. A list may have 10,000 values of 200 characters.
+        persons: each row's person, [rows]. A value then needs five persons.
+        folder: as for `join`.
+        job: as for `join`.
+
+    Raises:
+        InvalidConfig: the values are ids, a label is too rare to be listed, or the job's list lacks a label or values
+            that cover 5 % of the rows.
+    """
+    cells = _cells(values)
+    is_outside = folder is None and own_role() is None and not (os.environ.keys() & {ALONE, FOLDER} or via())
+    listing = Listing([], [], has_own_values=True) if is_outside else listing_for(folder, job, CALLER)
+    rows = Counter(cells)
+    rows.pop(GAP, None)
+    column = name if isinstance(name := getattr(values, "name", None), str) else ""
+    is_written = bool(rows) and persons is None and is_plain_list(values)
+    is_label = is_written or seems_label(column, rows)
+    own = OwnList(
+        # Two calls with equal values at one member may differ at another.
+        listing.names.of(column or "union", (script_line(), frozenset(rows.items()))),
+        f"column {column!r}" if column else "the list",
+        CALLER,
+        column,
+        rows,
+        len(cells),
+        is_written=is_written,
+        is_label=is_label,
+        is_strict=is_label,
+    )
+    if persons is not None:
+        own.persons = persons_by_value(cells, persons, len(cells), CALLER)
+        own.persons.pop(GAP, None)
+    values = listing.united(own)
+    if not is_outside:
+        note_result(values, folder, job)
+    return values
+
+
+def _cells(values: Any) -> list[Any]:
+    """Return the values as plain strings and ints, with `GAP` for missing ones."""
+    if isinstance(values, Set | Mapping | str) or not isinstance(values, Iterable) or getattr(values, "ndim", 1) != 1:
+        raise InvalidConfig(
+            f"{CALLER} got a {type(values).__name__} that is no single column; give it a value for each row, a "
+            "dataset's classes, or a written list"
+        )
+    cells = values.tolist() if hasattr(values, "tolist") else values
+    return [cell if type(cell) in (str, int) else _plain(cell) for cell in cells]
+
+
+def _plain(cell: Any) -> str | int | None:
+    if getattr(cell, "ndim", None) == 0:
+        cell = cell.item()
+    if isinstance(cell, str):
+        return str(cell)
+    if cell is None or type(cell).__name__ == "NAType" or (isinstance(cell, Real) and math.isnan(cell)):
+        return GAP
+    if isinstance(cell, Real) and float(cell).is_integer():  # pandas reads whole numbers with gaps as floats.
+        return int(cell)  # type: ignore[call-overload,no-any-return]
+    raise InvalidConfig(f"{CALLER} got {cell!r:.40}, and takes strings or whole numbers; convert them with astype(str)")

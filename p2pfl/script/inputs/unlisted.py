@@ -1,0 +1,91 @@
+"""Compares a member's values with the job's list. Nothing is sent for that, so messages may quote them."""
+
+import sys
+from collections.abc import Callable, Collection
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.script.inputs.own_lists import GAP, OwnList, shown
+from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
+
+KIND = "input-unlisted"
+WARNED_SHARE = 0.01
+STOPPED_SHARE = 0.05
+_SURVEY = "have all members' values collected with p2pfl propose --like TRIAL --survey"
+_NEW_JOB = "a continued job keeps its list, so for these values run a new trial, and propose --like it"
+
+
+def check_unlisted(
+    own: OwnList,
+    listed: Collection[Any],
+    *,
+    tell: Callable[[Mistake], None],
+    is_fixed: bool,
+    is_chosen: bool = False,
+) -> None:
+    """Stop for a label that is not `listed`, or for many rows whose values a survey would list. `tell` of fewer.
+
+    `is_fixed` if the job has a trained model, and `is_chosen` if the script has written `categories=`.
+
+    Raises:
+        InvalidConfig: that stop; or an encoder would get an unknown value that it does not tolerate.
+    """
+    known = set(listed)
+    unlisted = {value: rows for value, rows in own.rows.items() if value not in known}
+    if not unlisted:
+        return
+    total = own.row_count or sum(own.rows.values())
+    share = sum(unlisted.values()) / total
+    rare = own.rare
+    frequent_share = sum(rows for value, rows in unlisted.items() if value not in rare) / total
+    holder = "the script has" if own.is_written else f"{percent(share)} of the rows have"
+    values = shown(sorted(unlisted, key=lambda value: -unlisted[value]), is_sorted=True)
+    problem = f"{holder} {values} in {own.what}, which the job does not list"
+    if is_fixed:
+        advice = _NEW_JOB
+    elif is_chosen:
+        advice = "have the job proposed from a trial with all values in categories="
+    elif frequent_share:
+        advice = _SURVEY
+    elif own.is_strict:
+        advice = "drop these rows, write the list into the script, or have it surveyed with --allow rare-category"
+    else:
+        advice = "they count as unknown, since too few rows have them to list them"
+    mistake = Mistake(KIND, problem, _spelling(unlisted, known) or advice, own.caller)
+    if own.is_strict and not own.is_label:
+        raise InvalidConfig(f"{mistake}; or give the encoder handle_unknown=")
+    if own.is_label or (frequent_share >= STOPPED_SHARE and not (is_fixed or is_chosen)):
+        stop(mistake)
+    else:
+        tell_if_frequent(mistake, share, tell)
+
+
+def tell_if_frequent(mistake: Mistake, share: float, tell: Callable[[Mistake], None]) -> None:
+    """Tell a mistake of many rows. One of a few is only printed."""
+    if share >= WARNED_SHARE:
+        tell(mistake)
+    elif share:
+        sys.stderr.write(f"{mistake.caller}: {mistake.problem}\n")
+
+
+def percent(share: float) -> str:
+    return f"{100 * share:.3g} %" if share >= 0.1 else f"{100 * share:.2g} %"
+
+
+def _spelling(unlisted: Collection[Any], listed: Collection[Any]) -> str:
+    """Return the advice for a value that is listed in another spelling; empty if there is none."""
+    by_plain_form = {_plain(value): value for value in listed if value is not GAP}
+    for value in unlisted:
+        if value is not GAP and _plain(value) in by_plain_form:
+            return f"if {value!r:.40} means {by_plain_form[_plain(value)]!r:.40}, write it so; else {_SURVEY}"
+    return ""
+
+
+def _plain(value: Any) -> str:
+    """Return a value without its case, spaces and type."""
+    text = "".join(str(value).split()).casefold()
+    try:
+        return repr(float(text))
+    except ValueError:
+        return text
