@@ -30,7 +30,7 @@ TINY = {
     "moshpit": "--restarts 2",
     "noisy_studies": "--draws 2 --large-draws 0 --only 'skewed.*epsilon 3'",
     "forwarders": "--megabytes 2 --repeats 1 --delay 0.005",
-    "own_statistics": "--rounds 1 --steps 1 --seeds 1 --only-digits",
+    "own_statistics": "--rounds 1 --steps 1 --seeds 1 --trials 0 --only-digits",
     "papers": "--restarts 1",
     "paths": "--megabytes 4 --repeats 1 --round-trip 0.02 --rate 5 --only relay",
     "personalized": "--rows 2000",

@@ -316,12 +316,13 @@ def export(
         ),
     ] = False,
     own_statistics: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--own-statistics",
-            help="Give batch norm this member's own running statistics, for sites whose scanners or inputs differ.",
+            "--own-statistics/--averaged-statistics",
+            help="Give batch norm this member's own running statistics, or the averaged ones. Needed if its script has "
+            "taken its own.",
         ),
-    ] = False,
+    ] = None,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.models.opening import open_model, verify_usable, was_stopped
@@ -334,6 +335,8 @@ def export(
         raise InvalidConfig("--passport and --finetuned are for a final model; remove them, or --unfinished and --best")
     if passport and own_statistics:
         raise InvalidConfig("--passport is for the model that a job's members name; remove it, or --own-statistics")
+    if passport:
+        own_statistics = False
     if handle is None and not (unfinished or finetuned or best):
         unfinished = was_stopped(run, member)
     if not unfinished:

@@ -24,7 +24,7 @@ def open_model(
     finetuned: bool = False,
     unfinished: bool = False,
     best: bool = False,
-    own_statistics: bool = False,
+    own_statistics: bool | None = False,
 ) -> Model:
     """Return the model of a job, or else the one in `run`.
 
@@ -35,14 +35,15 @@ def open_model(
         finetuned: take a training's personalized or fine-tuned model, and not the global one.
         unfinished: take the last average of a training that did not finish.
         best: take the model of a training that was best on the member's held-out data.
-        own_statistics: give a training's model the member's own running statistics of batch norm.
+        own_statistics: give a training's model the member's own running statistics of batch norm. With None,
+            refuse a model that the member's script has validated with those.
 
     Raises:
         InvalidConfig: there is no such model, or an option is given for what is no training.
     """
     family = _family(run, job)
     if family is Family.TRAINING:
-        from p2pfl.models.own_statistics import with_own_statistics
+        from p2pfl.models.own_statistics import verify_is_unambiguous, with_own_statistics
         from p2pfl.report.trained_model import has_finetuned_network, load_trained
 
         folder = training_folder(run, job, unfinished=unfinished)
@@ -51,13 +52,15 @@ def open_model(
         if finetuned and (trained.table is None or has_finetuned_network(trained)):
             del trained  # A large model should not be in memory twice.
             trained = load_trained(folder, member, finetuned=True)
-        if own_statistics:
+        if own_statistics is None:
+            verify_is_unambiguous(trained)
+        elif own_statistics:
             trained = with_own_statistics(trained, is_last=not best)
         if job is not None:
             trained = replace(trained, stated=job.figures(), reported=job.reported_models())
         return _open_training(trained, finetuned=finetuned, is_last=not (unfinished or best))
     options = {"--member": member, "--finetuned": finetuned, "--unfinished": unfinished, "--best": best}
-    options["--own-statistics"] = own_statistics
+    options["--own-statistics"] = bool(own_statistics)
     if option := next((name for name, value in options.items() if value), None):
         raise InvalidConfig(f"{option} applies only to a training job, and this is a {family.value}; leave it out")
     model: Model = kind_of_family(family).open_model(run if job is None else job.finished())

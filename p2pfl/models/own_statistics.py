@@ -21,6 +21,10 @@ NONE_KEPT = (
     "is trained and averaged, under p2pfl 0.10.0 or later; leave the option out"
 )
 NONE_FOR_EARLIER = "--own-statistics: this member has them only for other rounds' models; leave the option out"
+WHICH = (
+    "the script of {member} has validated and saved this model with that site's own statistics of batch norm; add "
+    "--own-statistics to deploy it there, or --averaged-statistics for the global model, as for --start"
+)
 NOT_JUDGED = (
     "this is the last average, which this member's held-out data has rejected with the averaged statistics; validate "
     "it with its own, since a member may also have cheated; --best takes the earlier model"
@@ -54,6 +58,12 @@ def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel
     return replace(trained, origin=origin)
 
 
+def verify_is_unambiguous(trained: TrainedModel) -> None:
+    """Raise `InvalidConfig` if the member's figures are not those of the global model, so that the user must choose."""
+    if is_judged_with_own(trained.peer.home.run_path):
+        raise InvalidConfig(WHICH.format(member=trained.peer.name))
+
+
 def has_judged_statistics(trained: TrainedModel) -> bool:
     """Return whether a model has the statistics of batch norm with which the member's script has evaluated."""
     return (OWN_STATISTICS_OF in trained.origin) == is_judged_with_own(trained.peer.home.run_path)
@@ -62,8 +72,7 @@ def has_judged_statistics(trained: TrainedModel) -> bool:
 def own_statistics_lines(trained: TrainedModel) -> list[str]:
     """Return what `export` says of a model's statistics of batch norm."""
     if OWN_STATISTICS_OF not in trained.origin:
-        warning = warning_about_plain_model(trained.peer.home.run_path)
-        return [f"warning: {warning}"] if warning else []
+        return list(filter(None, [warning_about_plain_model(trained.peer.home.run_path)]))
     if not (rounds := int(trained.origin["own_statistics_rounds"])):
         return ["warning: this member had not trained before that model, so its batch norm has no own statistics"]
     return [f"batch norm has this member's own statistics from round {rounds}, so keep the file at this site"]

@@ -55,7 +55,7 @@ def join(
     same: Mapping[str, Any] | None = None,
     compare_code: bool = True,
     total_steps: int | None = None,
-    own_statistics: bool = False,
+    own_statistics: bool | None = None,
 ) -> "Joined":
     """Take part in federated training with this model, in a loop of your own.
 
@@ -98,8 +98,9 @@ def join(
             evenly among the job's rounds, and `join` returns with the model and `keep` loaded. None: a step is a round.
             For more rounds than epochs, see `Joined.epoch`.
         own_statistics: whether the model has this site's own running statistics of batch norm whenever the script
-            validates and saves it, as sites with different scanners need. Training, the update and shared metrics
-            keep the averaged ones. Only for torch, and not with DP.
+            validates and saves it, as sites with different scanners need. None: from the time when `evaluate` clearly
+            prefers them. Training, the update and shared metrics keep the averaged ones. Only for torch, and not with
+            DP.
 
     Raises:
         InvalidConfig: the folder, the charter, the model, `total_steps` or a value of `same` does not fit.
@@ -148,7 +149,7 @@ def open_session(
     compare_code: bool = True,
     tokenizer: Any = None,
     has_trainer: bool = False,
-    own_statistics: bool = False,
+    own_statistics: bool | None = None,
 ) -> Session:
     """Reach the member's peer or the trial, until `lifetime` is closed.
 

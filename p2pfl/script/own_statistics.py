@@ -1,10 +1,11 @@
-"""Keeps a site's own statistics of batch norm beside the averaged ones, and shows them to a script that asks for them.
+"""Keeps a site's own statistics of batch norm beside the averaged ones, and shows them if they serve it better.
 
 They serve only for inference. Training, the update and all shared metrics are those of the model with the averaged
 statistics, so no other member has to agree.
 """
 
 import math
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -12,7 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.gain import Gain, gain_of, modes_of
 from p2pfl.core.terms import TrainingTerms
+from p2pfl.core.text import printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.node.disk.own_statistics import misjudged_average
 from p2pfl.node.disk.run_files import PEERS_FOLDER
@@ -41,24 +44,58 @@ NONE_FOR_EVALUATION = (
     "this member has no own statistics of batch norm for this model, so it is evaluated with those that it came with; "
     "they are kept only for a job that this one continues"
 )
+CHOSEN = (
+    "p2pfl.join: the model now has this site's own statistics of batch norm, with which {metric} is {own:#.4g} instead "
+    "of {plain:#.4g}; own_statistics=False keeps the averaged ones\n"
+)
+SPACING = 4
+"""The two are compared for the first model, after 4, 16, 64, ... rounds, and for the last. Each costs an evaluation."""
+CLEAR_GAP = 0.03
+"""About three points of accuracy. Chosen with benchmarks/own_statistics.py."""
 _SAMPLED_TENSORS = 8
 _MAX_SAMPLED_SIZE = 1 << 14
+
+
+def clear_gain(plain: Mapping[str, float], own: Mapping[str, float], training: TrainingTerms) -> Gain | None:
+    """Return the gain of a site's own statistics over the averaged ones, if their metrics show one clearly."""
+    gain = gain_of(plain, own, modes_of(plain, training.monitor, training.mode))
+    if gain is None:
+        return None
+    # The weights and the examples are the same, so a large gap needs less evidence than between two trainings.
+    return gain if gain.outcome == "gains" or (gain.size > CLEAR_GAP and gain.errors > 1) else None
 
 
 class OwnStatistics:
     """One script's statistics. All ranks call each method together, and get those of the first.
 
     Args:
-        is_wanted: the argument `own_statistics` of `p2pfl.join`.
-        is_first_rank: true also for a script without ranks.
+        is_wanted: the argument `own_statistics` of `p2pfl.join`. With None, the site's held-out data decides.
+        watch: warns of far statistics if there are no metrics to decide by.
+        prints: whether to tell the choice. Of several ranks, only one should.
+
+    Attributes:
+        is_wanted: whether the script gets them. Once they are chosen, they stay for the job.
     """
 
     _training: TrainingTerms
 
-    def __init__(self, link: Link, weights: Weights, *, is_wanted: bool, watch: MistakeWatch | None = None) -> None:
+    def __init__(
+        self,
+        link: Link,
+        weights: Weights,
+        *,
+        is_wanted: bool | None,
+        watch: MistakeWatch | None = None,
+        prints: bool = True,
+    ) -> None:
         self._link = link if isinstance(link, KeepsStatistics) else None
         self._weights = weights
-        self.is_wanted = is_wanted
+        self.is_wanted = bool(is_wanted)
+        self._may_choose = is_wanted is None
+        self._prints = prints
+        self._next_comparison = 0
+        """After so many rounds."""
+        self._has_metrics = False
         self._layers: NormLayers | None = None
         """None if the job averages no statistics, or has DP."""
         self._sampled: dict[str, str] = {}
@@ -69,6 +106,8 @@ class OwnStatistics:
     def follow(self, terms: Terms, key_of_name: Mapping[str, str]) -> None:
         """Work under these terms. Raises `InvalidConfig` if the script has asked for what they rule out."""
         charter = terms.charter
+        if self._may_choose and charter.privacy is not None:  # A new version of the charter has added DP.
+            self.is_wanted = False
         is_torch = is_torch_model(self._weights.model)
         if self.is_wanted and not is_torch:
             raise InvalidConfig(ONLY_TORCH)
@@ -81,10 +120,15 @@ class OwnStatistics:
         from p2pfl.script.model.norm_layers import NormLayers  # noqa: PLC0415 - imports torch
 
         averaged = {name for name in key_of_name if not is_personal(charter, name)} - {*terms.constants, *terms.tied}
-        buffers = {name: key_of_name[name] for name in terms.buffers if name in averaged}
-        layers = NormLayers(self._weights.model, buffers)
-        self._layers = layers if layers.names else None
-        sizes = sorted((math.prod(terms.shapes[name]), name) for name in averaged - buffers.keys())
+        # The model says which are statistics. An ordinary checkpoint as the job's start names no buffers.
+        layers = NormLayers(self._weights.model, {name: key_of_name[name] for name in sorted(averaged)})
+        if not layers.names:
+            return
+        self._layers = layers
+        if self._may_choose:
+            self.is_wanted = self._link.uses_own_statistics(chooses=self.is_wanted)
+        parameters = set(self._weights.parameters_among([key_of_name[name] for name in averaged], guess=False))
+        sizes = sorted((math.prod(terms.shapes[name]), name) for name in averaged if key_of_name[name] in parameters)
         self._sampled = {
             name: key_of_name[name] for size, name in sizes[:_SAMPLED_TENSORS] if size <= _MAX_SAMPLED_SIZE
         }
@@ -111,6 +155,10 @@ class OwnStatistics:
     def evaluate(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
         """Evaluate a model that has just been loaded. What others get is measured with the averaged statistics."""
         self._note_loaded(request.after_rounds)
+        if self._may_choose and not self.is_wanted:
+            answer = self._evaluate_and_choose(evaluation, request, stage)
+            if not self.is_wanted:
+                return answer
         shares_loss = self._training.loss_patience is not None
         has_two_models = self.is_wanted and self._layers is not None and self._layers.has_own
         if self.is_wanted and self._layers is not None and not has_two_models and not self._training.rounds:
@@ -124,6 +172,29 @@ class OwnStatistics:
         if shares_loss and "loss" in plain.metrics:
             return replace(plain, metrics=metrics | {"loss": plain.metrics["loss"]}, own_loss=metrics.get("loss"))
         return replace(plain, metrics=metrics)
+
+    def _evaluate_and_choose(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
+        """Evaluate with the averaged statistics. If a comparison is due, take the site's own if they are better."""
+        layers = self._layers
+        own = None
+        if layers is not None and self._take_turn(request.after_rounds or 0) and layers.has_own:
+            with layers.trying_own():  # First, since `evaluate=` may be where the script saves.
+                own = evaluation.measure()
+        answer = evaluation.evaluate(request, stage)
+        self._has_metrics = bool(modes_of(answer.metrics, self._training.monitor, self._training.mode))
+        if own is not None and self._link is not None:
+            gain = clear_gain(evaluation.counted, own, self._training)
+            self.is_wanted = self._link.uses_own_statistics(chooses=gain is not None)
+            if gain is not None and self._prints:
+                sys.stderr.write(CHOSEN.format(metric=printable(gain.metric), own=gain.after, plain=gain.before))
+        return answer
+
+    def _take_turn(self, rounds: int) -> bool:
+        """Return whether a comparison is due after so many rounds, and if so plan the next."""
+        if rounds < min(self._next_comparison, self._training.rounds):
+            return False
+        self._next_comparison = SPACING * max(rounds, 1)
+        return True
 
     def tell_trial(self, evaluation: Evaluation, load: Load, result: Mapping[str, RawTensor]) -> None:
         """In a trial's federated copy, evaluate the model that `export --own-statistics` would write."""
@@ -148,7 +219,7 @@ class OwnStatistics:
         parameters = {name: read[key] for name, key in self._sampled.items() if key in read and read[key].is_floating}
         own = self._link.own_statistics(average | parameters, rounds)
         self._layers.take_own(own)
-        if self._watch is not None and not self.is_wanted:
+        if self._watch is not None and self._may_choose and not (self.is_wanted or self._has_metrics):
             self._watch.note_statistics(average, own, self._layers.initial_shares)
 
     def _show(self) -> None:

@@ -79,7 +79,7 @@ class Session:
         *,
         has_summed: bool = False,
         total_steps: int | None = None,
-        own_statistics: bool = False,
+        own_statistics: bool | None = None,
         has_trainer: bool = False,
     ) -> None:
         begin_anew()
@@ -119,7 +119,9 @@ class Session:
         self.watch = MistakeWatch(
             weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
         )
-        self._statistics = OwnStatistics(link, weights, is_wanted=own_statistics, watch=self.watch)
+        self._statistics = OwnStatistics(
+            link, weights, is_wanted=own_statistics, watch=self.watch, prints=self.is_first_rank
+        )
         self._statistics.follow(self.terms, self._key_of_name)
         self._replaced = ReplacedBuffers()
         self._first_update = FirstUpdate(link)

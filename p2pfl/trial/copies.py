@@ -111,7 +111,7 @@ class Record:
     own_metrics: dict[str, float] = field(default_factory=dict)
     """Those of that model with the site's own statistics of batch norm; empty if the trial averages none."""
     uses_own_statistics: bool = False
-    """Whether the script has `own_statistics=True`, so that `own_metrics` are those of the model that it saves."""
+    """Whether the script has taken them, so that `own_metrics` are those of the model that it saves."""
     best_round: int | None = None
     """The rounds of the model that a baseline keeps by `training.monitor`."""
     inputs: str | None = None

@@ -166,6 +166,10 @@ class Trial:
             without_noise = self._run_without_noise(baselines, constant) if has_cost else []
             self._run_federation(federation)
         verify_trained(self._records("federated"))
+        if own := [copy.role.peer for copy in self._started if copy.record.uses_own_statistics]:
+            self._tell(
+                f"the federated figures and saved files of {', '.join(own)} are with own statistics of batch norm"
+            )
         warnings += start_warnings(first.record, self._records("federated")[1], first.role.name)
         shutil.copy(self._result_run(federation) / MODEL_FILE, self._folder / MODEL_FILE)
         add_constants(self._folder / INITIAL_FILE, self._folder / MODEL_FILE)

@@ -48,6 +48,8 @@ class Outcome:
 
     def exported_file(self, name, *options):
         path = self.job.folders[name] / f"export{''.join(options)}.safetensors"
+        if "own-statistics" in self.row and "--own-statistics" not in options:
+            options = (*options, "--averaged-statistics")
         ended = self.job.p2pfl("export", name, path, *options)
         assert ended.code == 0, ended.error
         return path

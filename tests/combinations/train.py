@@ -92,7 +92,7 @@ federation = p2pfl.join(
     evaluate=evaluate,
     examples=len(labels),
     total_steps=None if loop == "no-step" else epochs,
-    own_statistics=has_norm,
+    own_statistics=has_norm or None,
 )
 private = None
 if federation.noise is not None and federation.noise.examples is not None:

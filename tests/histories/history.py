@@ -278,8 +278,9 @@ class History:
         if name not in job.cleaned:
             files.append(folder / f"exported-{len(self._checked)}.safetensors")
             options = ["--job", job.id] if is_done else ["--job", job.id, "--unfinished"]
-            if "--best" in self.sites.command("export", name, files[-1], *options):
-                self.sites.command("export", name, folder / "best.safetensors", *options, "--best")
+            averaged = [*options, "--averaged-statistics"]
+            if "--best" in self.sites.command("export", name, files[-1], *averaged):
+                self.sites.command("export", name, folder / "best.safetensors", *averaged, "--best")
             with_own_statistics.append(folder / "own.safetensors")
             self.sites.command("export", name, with_own_statistics[-1], *options, "--own-statistics")
             assert load_file(files[-1])["norm.running_mean"] != own_mean(name, job.dataset)

@@ -17,6 +17,7 @@ class KeepingStandIn(ResumableStandIn):
 
     store_statistics = PeerLink.store_statistics
     own_statistics = PeerLink.own_statistics
+    uses_own_statistics = PeerLink.uses_own_statistics
     _statistics_files = PeerLink._statistics_files
     _statistics = None
 

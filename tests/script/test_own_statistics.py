@@ -22,7 +22,7 @@ from p2pfl.core.errors import InvalidConfig, StoreFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.learning.tensors.raw_tensor import RawTensor, to_safetensors
 from p2pfl.learning.tensors.raw_torch import raw_of
-from p2pfl.node.disk.own_statistics import SPARE_MODELS, Own, OwnStatisticsFiles, carry_statistics
+from p2pfl.node.disk.own_statistics import SPARE_MODELS, Own, OwnStatisticsFiles, carry_statistics, is_judged_with_own
 from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, BEST_FILE
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, TrainAnswer
 from p2pfl.script import frameworks
@@ -79,6 +79,101 @@ def test_without_the_argument_the_script_sees_the_average_and_its_own_are_kept()
     assert torch.equal(model[0].running_mean, peer.tensors["0.running_mean"])
     own = peer._statistics_files().of_model({name: raw_of(each) for name, each in peer.tensors.items()})
     assert_close(torch.tensor(own.statistics["0.running_mean"].numbers()), alone(None, 3)[0])
+
+
+def with_second_pass(model):
+    """Sharpness-aware training repeats each pass with the momentum 0."""
+    for batch in BATCHES:
+        for model[0].momentum in (0.1, 0.0):
+            model(batch)
+    model[1].bias.data += 1
+
+
+@pytest.mark.parametrize("norm", ["batch norm", "instance norm"])
+def test_a_script_may_change_the_momentum_between_passes(norm):
+    model = network(NORMS[norm])
+    seen = run(model, KeepingStandIn(model, 3), with_second_pass, own_statistics=True)
+    assert_close(seen, [alone(NORMS[norm], rounds) for rounds in (1, 2, 3)])
+
+
+def test_they_are_found_although_the_start_file_names_no_buffers():
+    model = network()
+    peer = KeepingStandIn(model, 2)
+    peer.buffers = []
+    assert_close(run(model, peer, own_statistics=True)[-1], alone(None, 2))
+
+
+class EvaluatingStandIn(KeepingStandIn):
+    """Asks for the metrics of each average."""
+
+    def exchange(self, answer, load):
+        if isinstance(answer, Evaluated):
+            request, self.waiting = self.waiting, None
+        else:
+            request = super().exchange(answer, load)
+            if isinstance(answer, TrainAnswer):
+                self.waiting, request = request, Evaluate(after_rounds=len(self.answers))
+        load({name: raw_of(tensor) for name, tensor in self.tensors.items()})
+        return request
+
+
+def validation(peer, own, examples=1000):
+    """Return an `evaluate` with the accuracy 0.8 for the averaged statistics, which notes whether it saw those."""
+
+    def evaluate(model):
+        evaluate.saw_average.append(torch.equal(model[0].running_mean, peer.tensors["0.running_mean"]))
+        return {"accuracy": 0.8 if evaluate.saw_average[-1] else own, "examples": examples}
+
+    evaluate.saw_average = []
+    return evaluate
+
+
+@pytest.mark.parametrize(
+    ("own", "examples", "options", "is_chosen"),
+    [
+        (0.9, 1000, {}, True),
+        (0.9, 50, {}, True),
+        (0.84, 50, {}, False),
+        (0.805, 10**6, {}, False),
+        (0.5, 1000, {}, False),
+        (0.9, 1000, {"own_statistics": False}, False),
+    ],
+)
+def test_they_are_taken_if_the_held_out_data_clearly_prefers_them(own, examples, options, is_chosen, capsys):
+    model = network()
+    peer = EvaluatingStandIn(model, 3)
+    evaluate = validation(peer, own, examples)
+    last = run(model, peer, evaluate=evaluate, **options)[-1]
+    assert torch.allclose(last, alone(None, 3)) == is_chosen
+    assert evaluate.saw_average[-1] != is_chosen  # `evaluate=` may save the model.
+    assert is_judged_with_own(peer._run) == is_chosen
+    assert capsys.readouterr().err.count("now has this site's own statistics") == is_chosen
+
+
+def test_few_rounds_compare_them_and_no_upload_changes():
+    def uploads_and_looks(**options):
+        peer = EvaluatingStandIn(network(), 20, folder=str(options))
+        run(network(), peer, evaluate=(evaluate := validation(peer, 0.8)), **options)
+        return [answer["tensors"] for answer in peer.answers], evaluate.saw_average.count(False)
+
+    (compared, looks), (plain, _) = uploads_and_looks(), uploads_and_looks(own_statistics=False)
+    assert_close(compared, plain, rtol=0, atol=0)
+    assert looks == len([1, 4, 16, 20])
+
+
+def test_the_choice_outlasts_a_restart_and_worse_figures():
+    peer = EvaluatingStandIn(network(), 4, crash_before=2)
+    with pytest.raises(Crash):
+        run(network(), peer, evaluate=validation(peer, 0.9))
+    assert_close(run(network(), peer, evaluate=validation(peer, 0.7)), [alone(None, 3), alone(None, 4)])
+
+
+def test_under_dp_they_are_never_chosen_or_kept():
+    link = Mock(spec=KeepingStandIn)
+    statistics = OwnStatistics(link, TorchWeights(network(), []), is_wanted=None)
+    statistics.follow(Mock(**{"charter.training": TrainingTerms()}), {})
+    statistics.evaluate(Mock(evaluate=lambda *_: Evaluated({})), Evaluate(after_rounds=4), "now")
+    assert not (statistics.is_wanted or link.method_calls)
 
 
 def freeze_late(model):
@@ -611,6 +706,7 @@ def on_a_scale(factor, shift=0.0):
         (on_a_scale(1, shift=6), {}, r"means are 1\.\d standard deviations off"),
         (on_a_scale(1.2), {}, None),
         (on_a_scale(16), {"own_statistics": True}, None),
+        (on_a_scale(16), {"own_statistics": False}, None),
     ],
 )
 def test_short_rounds_do_not_hide_statistics_that_are_far_from_the_average(average, options, warning, recwarn):

@@ -53,7 +53,7 @@ from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilo
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE, INITIAL_FILE
 from p2pfl.node.disk.frozen_base import base_in, term_of
-from p2pfl.node.disk.own_statistics import warning_about_start
+from p2pfl.node.disk.own_statistics import verify_start
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
 from p2pfl.tables.read_options import options_of
@@ -314,8 +314,8 @@ def _with_initial_model(
     if is_script and start is not None and start.is_file():
         verify_has_constants(start)
     model = untrained(loaded.task, seed, tell)
-    if start is not None and (warning := warning_about_start(start)):
-        tell(warning)
+    if start is not None:
+        verify_start(start)
     named_seed = None
     if _can_follow_from_seed(draft, loaded.task) and (names_seed or draft.task.is_tabular_3):
         named_seed = seed % SEEDS  # Terms hold only seeds below SEEDS.

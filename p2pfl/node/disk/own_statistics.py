@@ -2,7 +2,7 @@
 
     batch-norm/latest.safetensors   those after the last round that the script has trained
     batch-norm/12.safetensors       those of the twelfth model that it has received, and a sample of that model
-    batch-norm/evaluated            empty; it exists if the last script had `own_statistics=True`
+    batch-norm/evaluated            empty; it exists if the script has chosen them, or had `own_statistics=True`
 
 A model is recognized by that sample, and not by its round: early stopping returns to an earlier model without saying
 which. The script's link writes these files. They never leave the member.
@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.errors import StoreFailed
+from p2pfl.core.errors import InvalidConfig, StoreFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, read_raw_tensors, to_safetensors
@@ -36,6 +36,7 @@ SPARE_MODELS = 8
 _LATEST = "latest.safetensors"
 _EVALUATED = "evaluated"
 _DAMAGED = "{path}: is damaged; remove it, and the other statistics of batch norm serve"
+_AVERAGED_START = "start from the file of p2pfl export --averaged-statistics, or use --continue JOB"
 _SAMPLE = ".sample"
 """No name in a model begins with a dot."""
 _ROUNDING = {"bfloat16": 2.0**-7, "float16": 2.0**-10}
@@ -200,18 +201,19 @@ def misjudged_average(run: Path, training: TrainingTerms) -> Path | None:
     return run / AVERAGE_FILE if (run / AVERAGE_FILE).exists() else None
 
 
-def warning_about_start(start: Path) -> str:
-    """Return a warning if a checkpoint, which all members will get, has one member's own statistics; else nothing."""
-    if (member := metadata_in(start).get(OWN_STATISTICS_OF)) is None:
-        return ""
-    return printable(
-        f"warning: {start} has the statistics of batch norm of {member} alone, which describe that member's data, and "
-        "all members will get them; start from an export without --own-statistics"
-    )
+def verify_start(start: Path) -> None:
+    """Raise `InvalidConfig` if a checkpoint, which all members would get, has one member's own statistics."""
+    if (member := metadata_in(start).get(OWN_STATISTICS_OF)) is not None:
+        raise InvalidConfig(
+            printable(
+                f"{start} has the statistics of batch norm of {member} alone, which describe that member's data, and "
+                f"all members would get them; {_AVERAGED_START}"
+            )
+        )
 
 
-def warning_about_saved_start(initial: Path, runs: Iterable[Path]) -> str:
-    """Return a warning if an initial model has own statistics that one of these runs keeps; else nothing.
+def verify_saved_start(initial: Path, runs: Iterable[Path]) -> None:
+    """Raise `InvalidConfig` if an initial model has own statistics that one of these runs keeps.
 
     A file that a script has saved has no metadata that would tell.
     """
@@ -222,11 +224,10 @@ def warning_about_saved_start(initial: Path, runs: Iterable[Path]) -> str:
             pair = _read_pair(path)
             is_own = pair.own.rounds and tensors.keys() >= set(pair.names) and _has(tensors, pair.own.statistics)
             if is_own and not np.array_equal(_flat(tensors, pair.names), pair.sample):  # Frozen layers have no others.
-                return (
-                    "warning: the initial model has this member's own statistics of batch norm, which describe its "
-                    "data, and all members will get them; start from an export without --own-statistics"
+                raise InvalidConfig(
+                    "the initial model has this member's own statistics of batch norm, which describe its data, and "
+                    f"all members would get them; {_AVERAGED_START}"
                 )
-    return ""
 
 
 def _has(tensors: Mapping[str, RawTensor], statistics: Statistics) -> bool:

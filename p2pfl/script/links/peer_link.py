@@ -21,7 +21,7 @@ from p2pfl.node.disk.frozen_base import Hashed, base_in
 from p2pfl.node.disk.inputs_file import inputs_text
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
-from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, note_script
+from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, is_judged_with_own, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
 from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
@@ -212,6 +212,9 @@ class KeepsStatistics(Protocol):
 
     def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """Return those for the model that has just been loaded; see `OwnStatisticsFiles.pair_with`."""
+
+    def uses_own_statistics(self, *, chooses: bool) -> bool:
+        """Note if the script `chooses` them now. Return whether it has done so in this job, also before a restart."""
 
 
 @runtime_checkable
@@ -408,6 +411,12 @@ class PeerLink:
     def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """See `KeepsStatistics.own_statistics`."""
         return self._statistics_files().pair_with(sample, rounds).statistics
+
+    def uses_own_statistics(self, *, chooses: bool) -> bool:
+        """See `KeepsStatistics.uses_own_statistics`."""
+        if chooses:
+            note_script(self._run, evaluates_own=True)
+        return chooses or is_judged_with_own(self._run)
 
     def _statistics_files(self) -> OwnStatisticsFiles:
         if self._statistics is None:

@@ -1,4 +1,4 @@
-"""Warns if the averaged statistics of batch norm do not describe this site's inputs.
+"""Warns if the averaged statistics of batch norm do not describe this site's inputs, and no metric can decide.
 
 One round cannot show that if it is short, since most of its result is still the average. So this compares the site's
 own moving average. It looks only at the first layer that is trained, whose inputs depend little on the classes.
@@ -16,8 +16,8 @@ FAR_STATISTICS = Mistake(
     "statistics-far",
     "this member's statistics of batch norm are far from the average ({how} in the layer {layer}), so the global model "
     "may do badly here",
-    "check that all members scale their inputs alike; if their scanners differ, give p2pfl.join own_statistics=True, "
-    "or deploy the file of p2pfl export --own-statistics",
+    "check that all members scale their inputs alike, and give p2pfl.join an evaluate= that returns accuracy or loss, "
+    "by which it takes this site's own statistics if they are better",
 )
 MAX_SCALE = 1.6
 """Of the ratio of the standard deviations. Among three members, one with far larger inputs reaches only 1.73."""

@@ -1,7 +1,8 @@
 """Derives a site's own running statistics from those that training has left, without a pass over its data.
 
 A running statistic is linear in its value before the round: `end = left * start + (the batches' share)`, where `left`
-is `(1 - momentum) ** passes`. So `end + left * (other - start)` is what a round from `other` would have left.
+is the product of `1 - momentum` over the passes. So `end + left * (other - start)` is
+what a round from `other` would have left.
 
 Invariant: training sees the averaged statistics, also if the script was shown the site's own.
 """
@@ -15,7 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.nn.modules.instancenorm import _InstanceNorm
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
@@ -57,6 +58,9 @@ class NormLayers:
         self._average: _Values = {}
         self._own: _Values = {}
         self._counts: dict[str, int] = {}
+        """Each layer's passes when the model was loaded, or when its momentum was last set."""
+        self._left_before: dict[str, float] = {}
+        """`_left` until then, for the layers that had passes with an earlier momentum."""
         self._passes: Counter[int] = Counter()
         """Since the model was loaded, by the `id` of each layer that counts no batches."""
         self._writes: dict[int, int] = {}
@@ -89,6 +93,9 @@ class NormLayers:
                 names[path] = name
                 if _is_norm(layer := modules.get(owner)):
                     self._layers[name] = layer
+        self._names_of_layer: dict[int, list[str]] = {}
+        for name, layer in self._layers.items():
+            self._names_of_layer.setdefault(id(layer), []).append(name)
         self._twins = _twins_in(root, names, self._stepped)
         self._paths = {name: path for path, name in names.items()}
 
@@ -97,6 +104,7 @@ class NormLayers:
         buffers = self._buffers()
         self._average = self._own = _copied(buffers)
         self._passes.clear()
+        self._left_before.clear()
         self._counts = self._present_counts()
         self._writes = {id(self._layers[name]): count for name, count in self._counts.items()}
         self._shows_own = False
@@ -115,6 +123,16 @@ class NormLayers:
         """Put the site's statistics into the model."""
         self._write(self._own)
         self._shows_own = self.has_own
+
+    @contextmanager
+    def trying_own(self) -> Iterator[None]:
+        """Show the site's statistics for an evaluation that the training's random numbers do not depend on."""
+        self.show_own()
+        try:
+            with torch.random.fork_rng(devices=[]):  # A loader draws a seed.
+                yield
+        finally:
+            self.show_average()
 
     def show_average(self) -> None:
         """Make the model what it would be without `show_own`, also if layers have run in training mode since."""
@@ -142,10 +160,12 @@ class NormLayers:
         self._has_trained = False
         writes = sum(map(_writes_to, self._model.parameters()))
         _before_steps().add(self._before_step)
+        _before_momenta().add(self._before_momentum)
         try:
             yield
         finally:
             _before_steps().remove(self._before_step)
+            _before_momenta().remove(self._before_momentum)
             self._hook.remove()
         self._has_trained |= writes != sum(map(_writes_to, self._model.parameters()))
         self.show_average()  # A CUDA graph calls no hook at all.
@@ -201,16 +221,28 @@ class NormLayers:
         if id(module) in self._uncounted:
             self._passes[id(module)] += 1
 
+    def _before_momentum(self, layer: nn.Module) -> None:
+        """Account for a layer's passes so far, since a schedule or sharpness-aware training sets another momentum."""
+        for name in self._names_of_layer.get(id(layer), ()):
+            count = self._count_of(layer)
+            if (left := self._left_of(name, count)) is not None:
+                self._left_before[name] = left
+                self._counts[name] = count
+
     def _left(self) -> dict[str, float]:
         """Return the share of the loaded value in each statistic. It is 0 without passes, as in `eval` mode."""
-        left = dict.fromkeys(self.names, 0.0)
-        for name, count in self._present_counts().items():
-            before = self._counts.get(name, count)
-            momentum = getattr(self._layers[name], "momentum", _USUAL_MOMENTUM)
-            if count > before:
-                # With `momentum=None`, batch norm takes the mean over all batches so far.
-                left[name] = before / count if momentum is None else (1 - momentum) ** (count - before)
-        return left
+        of_layers = {name: self._left_of(name, count) or 0.0 for name, count in self._present_counts().items()}
+        return dict.fromkeys(self.names, 0.0) | of_layers
+
+    def _left_of(self, name: str, count: int) -> float | None:
+        """Return that share for a layer that has counted so many passes; None if it has made none since."""
+        before = self._counts.get(name, count)
+        if count <= before:
+            return self._left_before.get(name)
+        momentum = getattr(self._layers[name], "momentum", _USUAL_MOMENTUM)
+        # With `momentum=None`, batch norm takes the mean over all batches so far.
+        left: float = before / count if momentum is None else (1 - momentum) ** (count - before)
+        return self._left_before.get(name, 1.0) * left
 
     def _present_counts(self) -> dict[str, int]:
         return {name: self._count_of(layer) for name, layer in self._layers.items()}
@@ -268,6 +300,24 @@ def _before_steps() -> set[Callable[[Optimizer], None]]:
                 function(optimizer)
 
     register_optimizer_step_pre_hook(call)
+    return functions
+
+
+@cache
+def _before_momenta() -> set[Callable[[nn.Module], None]]:
+    """Return the functions to call with a norm layer whose momentum is about to be set. A hook would slow each pass."""
+    functions: set[Callable[[nn.Module], None]] = set()
+
+    class Momentum:
+        """Without a `__get__`, reading goes straight to the layer's own attribute."""
+
+        def __set__(self, layer: nn.Module, value: float | None) -> None:
+            if not torch.compiler.is_compiling():
+                for function in tuple(functions):
+                    function(layer)
+            vars(layer)["momentum"] = value
+
+    _NormBase.momentum = Momentum()  # type: ignore[assignment]
     return functions
 
 

@@ -114,6 +114,15 @@ class Evaluation:
         local = self._without_traces(replace(request, shares=False), stage)
         return Evaluated(local.metrics, dict(HELD_OUT_METRICS), {HELD_OUT_COUNTS: counts})
 
+    def measure(self) -> dict[str, float]:
+        """Return the model's metrics as `counted` does, without showing or sharing them."""
+        return self._call().counted
+
+    @property
+    def counted(self) -> dict[str, float]:
+        """The member's metrics in the last evaluation, with its number of examples if that is known."""
+        return {} if self._returned is None else self._returned.counted
+
     def _without_traces(self, request: Evaluate, stage: str | None) -> Evaluated:
         from p2pfl.learning.dp_sgd.isolated_model import without_traces  # noqa: PLC0415 - imports torch
 

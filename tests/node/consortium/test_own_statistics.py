@@ -80,11 +80,15 @@ def test_an_average_that_was_rejected_without_them_is_exported_with_a_warning(ba
     assert export("--own-statistics")[0] == [1, 10]
 
 
-def test_a_plain_export_warns_if_the_script_has_validated_another_model(banks, tmp_path, export):
+def test_export_asks_which_model_is_meant_if_the_script_has_validated_another(banks, tmp_path, export, p2pfl):
     run = finished_job(banks, tmp_path)
     assert "has the averaged ones" not in export()[1]
     note_script(run, evaluates_own=True)
-    assert "has the averaged ones" in export()[1]
+    said = p2pfl("export", banks.folders["bank-a"], tmp_path / "which.safetensors", code=2)
+    assert "add --own-statistics to deploy it there, or --averaged-statistics" in said
+    values, said = export("--averaged-statistics")
+    assert values == [2, 2]
+    assert "has the averaged ones" in said
     assert "has the averaged ones" not in export("--own-statistics")[1]
 
 
@@ -94,7 +98,7 @@ def test_the_verdict_comes_only_with_the_statistics_that_it_judges(banks, tmp_pa
     RoundLog(run, banks["bank-a"].jobs()[0].terms().charter, "bank-a", plan=None, resume=None).note(Evaluated(0, {}))
     write_baseline(run, LocalBaseline({}, gain_of({"dice": 0.9}, {"dice": 0.0}, {"dice": "max"})))
     note_script(run, evaluates_own=evaluates_own)
-    assert ("this member loses" in export()[1]) != evaluates_own
+    assert ("this member loses" in export("--averaged-statistics")[1]) != evaluates_own
     assert ("this member loses" in export("--own-statistics")[1]) == evaluates_own
 
 
@@ -118,23 +122,27 @@ def test_a_script_takes_them_into_a_job_that_continues(banks, tmp_path):
     assert own.statistics["running_mean"].numbers() == 20
 
 
-def test_a_start_that_a_script_has_saved_with_them_is_warned_of(banks, tmp_path, p2pfl):
+def test_a_start_that_a_script_has_saved_with_them_is_refused(banks, tmp_path, p2pfl):
     finished_job(banks, tmp_path)
     model = nn.BatchNorm1d(1)
-    for statistics, warns in ((2, False), (20, True)):
+    for statistics, code in ((2, 0), (20, 2)):
         model.running_mean.fill_(statistics)
         model.running_var.fill_(statistics)
         save_model(model, tmp_path / "saved.safetensors")
-        said = p2pfl("propose", banks.folders["bank-a"], "--start", tmp_path / "saved.safetensors", "--rounds=1")
-        assert ("has this member's own statistics of batch norm" in said) == warns
+        said = p2pfl(
+            "propose", banks.folders["bank-a"], "--start", tmp_path / "saved.safetensors", "--rounds=1", code=code
+        )
+        assert ("has this member's own statistics of batch norm" in said) == bool(code)
 
 
-def test_such_a_file_as_a_start_is_warned_of(banks, tmp_path, export, p2pfl):
+def test_such_a_file_as_a_start_is_refused(banks, tmp_path, export, p2pfl):
     finished_job(banks, tmp_path)
-    for options, warns in (((), False), (("--own-statistics",), True)):
-        export(*options)
-        said = p2pfl("propose", banks.folders["bank-a"], "--start", tmp_path / "model.safetensors", "--rounds=1")
-        assert ("has the statistics of batch norm of bank-a alone" in said) == warns
+    for option, code in (("--averaged-statistics", 0), ("--own-statistics", 2)):
+        export(option)
+        said = p2pfl(
+            "propose", banks.folders["bank-a"], "--start", tmp_path / "model.safetensors", "--rounds=1", code=code
+        )
+        assert ("has the statistics of batch norm of bank-a alone" in said) == bool(code)
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ from p2pfl.node.charter.training_deadline import pace_advice, with_start_for_scr
 from p2pfl.node.charter.word_size import with_exact_words, word_size_note
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.inputs_file import with_inputs
-from p2pfl.node.disk.own_statistics import warning_about_saved_start, warning_about_start
+from p2pfl.node.disk.own_statistics import verify_saved_start
 from p2pfl.node.disk.run_files import AVERAGE_FILE, JOBS_FOLDER, RUN_FOLDER
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
@@ -169,10 +169,9 @@ def _new_training(request: Request, given: JobFile) -> Charter:
             tell=tell,
             names_seed=True,
         )
-        if start is not None and not warning_about_start(start):
+        if start is not None:
             runs = request.home.path.glob(f"{JOBS_FOLDER}/*/{RUN_FOLDER}")
-            if warning := warning_about_saved_start(request.files / draft.model.file, runs):
-                request.tell(warning)
+            verify_saved_start(request.files / draft.model.file, runs)
     if given.task.sha256 not in (None, draft.task.sha256):
         raise InvalidConfig(f"the job: task.sha256 is not that of {task}; correct it, or remove it")
     if given.model is not None:

@@ -35,7 +35,7 @@ _ONE_SIDED = frozenset(("precision", "recall", "sensitivity", "specificity", "ec
 """An untrained model can be perfect by these, as when it calls every example positive."""
 _WHICH_STATISTICS = (
     "the comparison with training alone is for the statistics of batch norm that the script has evaluated, which are "
-    "this member's own only with own_statistics=True"
+    "this member's own only if it has taken them"
 )
 
 

@@ -212,6 +212,10 @@ class RanksLink:
         self.share(own, own.update)
         return own
 
+    def uses_own_statistics(self, *, chooses: bool) -> bool:
+        """Give all ranks the choice of rank 0."""
+        return self.decide(isinstance(self._peer, KeepsStatistics) and self._peer.uses_own_statistics(chooses=chooses))
+
     def initial_model(self) -> Mapping[str, RawTensor]:
         """Return the charter's initial model at rank 0, and no tensors elsewhere. One rank may call this alone."""
         return {} if self._peer is None else self._peer.initial_model()

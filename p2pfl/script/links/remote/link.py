@@ -140,6 +140,10 @@ class RemoteLink:
         ]
         return own
 
+    def uses_own_statistics(self, *, chooses: bool) -> bool:
+        """See `KeepsStatistics.uses_own_statistics`."""
+        return bool(self._for_script(lambda: self._call("uses_own_statistics", value=chooses)).get("value"))
+
     def begin_repeat(self) -> bool:
         """See `Resumable.begin_repeat`."""
         return bool(self._for_script(lambda: self._call("begin_repeat")).get("value"))

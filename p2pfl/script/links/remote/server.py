@@ -134,6 +134,9 @@ class _Server:
             case "own_statistics" if isinstance(rounds, int | None) and call["tensors"]:
                 sample = call["tensors"]
                 return {"tensors": link.own_statistics(sample, rounds) if isinstance(link, KeepsStatistics) else {}}
+            case "uses_own_statistics":
+                chooses = call.get("value") is True
+                return {"value": isinstance(link, KeepsStatistics) and link.uses_own_statistics(chooses=chooses)}
             case "store_note":
                 if isinstance(link, KeepsNotes):
                     link.store_note(_note_in(call))

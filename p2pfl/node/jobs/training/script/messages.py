@@ -51,7 +51,7 @@ class Hello:
         unit: what `federation.private` samples, and `examples` then counts; None without it.
         total_steps: that argument of `p2pfl.join`, or a trainer's epochs. It stays with the peer.
         described: by key, the digests of what the model says of itself; see `described.py`.
-        own_statistics: that argument of `p2pfl.join`. It stays with the peer.
+        own_statistics: whether it evaluates with the site's own statistics of batch norm. That stays with the peer.
         validates: whether its first round is to bring the average, and then a `Start`.
         allowed: the kinds of mistakes that its user has allowed. They stay with the peer.
     """
