@@ -1,21 +1,15 @@
-"""Whether a member is told of its script's mistake by the end of round 2, and how many honest members are warned.
+"""Which mistakes stop a script, how many honest ones are stopped, and who else ends with a worse model.
 
     python benchmarks/script_mistakes.py      # about three minutes
 
-Members train in numpy and average exactly, without peers. The detectors are those of scripts and peers. Honest jobs get
-the `clip_norm` of a trial on their first member's rows, where `--like` would take it. Mistaken jobs have none.
-A member knows its own steps, as with torch and Keras.
-All members have the same code; tests/node/jobs/test_script_checks.py covers its comparison.
+Members train in numpy and average exactly, without peers. The checks are those of scripts and peers. Each job gets the
+hints and the `clip_norm` of a trial on its first member's rows, as with `--like`. A member knows its own steps, as with
+torch, and evaluates its loss after each round. A script that is stopped is corrected, and repeats the round.
 
 The 144 honest jobs of 6 rounds combine IID data, label skew and feature shift; 100 to 30,000 rows; equal steps and
-epochs; new and pretrained models; SGD and Adam; with and without batch norm.
-
-7 of their 480 members are warned of a mistake. All read that their held-out loss has risen, which is true; five are in
-jobs of whole epochs with 30,000, 100 and 100 rows. The count leaves out 12 members with an average beyond their norm
-bound, which peers also report, and 67 notes that the model gained little or nothing.
-
-Without batch norm, large inputs often leave an update's norm ordinary, and with Adam always did. In the missed jobs,
-another member's loss after two rounds was at most 1.31 times that without the mistake.
+epochs; new and pretrained models; SGD and Adam; with and without batch norm. Each mistake is made by one of three
+members with 600 rows each, in the 48 such settings. Another member is harmed if it ends with the exit code 0, and with
+an accuracy over 5 points below that of the same job without the mistake.
 """
 
 import argparse
@@ -25,51 +19,53 @@ import tempfile
 import time
 import warnings
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 from harness.calibration import report
 from learning.numpy_members import HIDDEN, STATISTICS, STEPS, Learner, Model, Setting, initial_model
+from safetensors.numpy import save_file
 
 import p2pfl
 from p2pfl.core.charter import Charter
-from p2pfl.core.machine import Trained
+from p2pfl.core.terms.hints import HintTerms, TrialUpdate
 from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.own_steps import OwnSteps
+from p2pfl.learning.own_judgment import losses_of_mean
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.charter.new_charter import draft_charter
-from p2pfl.node.jobs.training.improvement import no_improvement, note_loss
+from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
+from p2pfl.node.jobs.training.best_average import BIAS_LEARNED_ROUNDS
+from p2pfl.node.jobs.training.improvement import note_loss
+from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.script.arrays.weights import ArrayWeights
+from p2pfl.script.hints.first_update import FirstUpdate
 from p2pfl.script.mistake_watch import MistakeWatch
-from p2pfl.script.mistakes.end_check import EndCheck
+from p2pfl.script.stops import ScriptStopped, begin_anew
 from p2pfl.trial.results import CLIP_MARGIN, is_clipping_safe
 
 SIZES = ((100, 100, 100), (1000, 300, 3000, 1000), (30_000, 100, 100))
 PARAMETERS = ["first", "bias", "second"]
-OF_UPDATE = ("update was", "shrank the weights", "refused the update", "this member's running statistics")
-MISTAKES = {
-    "inputs x 16": OF_UPDATE,
-    "inputs x 255": OF_UPDATE,
-    "learning rate x 100": OF_UPDATE,
-    "learning rate x 1000": OF_UPDATE,
-    "best checkpoint": ("local weights",),
-    "replaced array": ("but not bias",),
-    "pretrained body": ("frozen or constant body",),
-    "break": ("left the loop",),
-    "no training": ("shrinks the others' update",),
-    "weight decay 0.5": OF_UPDATE,
-}
-"""Each with the words by which it counts as named."""
-HONEST_SHARE = 1 / 50
+MISTAKES = (
+    "inputs x 16",
+    "inputs x 255",
+    "learning rate x 10",
+    "learning rate x 100",
+    "learning rate x 1000",
+    "weight decay 0.5",
+    "shifted labels",
+    "replaced array",
+    "pretrained body",
+    "no training",
+)
+FALSE_SHARE = 1 / 200
+BEHIND = 0.05
 
 
 def main() -> None:
@@ -83,46 +79,60 @@ def main() -> None:
     choices = itertools.product(("iid", "label skew", "feature shift"), SIZES, *[(False, True)] * 4)
     settings = [Setting(str(random.choice(["digits", "synthetic"])), *each) for each in choices][:: arguments.every]
 
-    honest = [member for setting in settings for member in honest_job(setting, arguments.rounds, random)]
-    warned = [member for member in honest if member.told]
-    for member in warned:
-        print(f"warned: {member.setting}: {member.told[0][:110]}")
-    notes = sum(member.has_note for member in honest)
-    print(f"honest members: {len(warned)} of {len(honest)} warned; {notes} read a note that the model gained little")
-    only_far = sum(member.had_far_averages and not member.told for member in honest)
-    print(f"another {only_far} had an average beyond their norm bound, which their peers report")
-    share = len(warned) / len(honest)
-    targets = {"honest members warned": {"value": share, "target": HONEST_SHARE, "met": share <= HONEST_SHARE}}
-    figures = {"honest members": len(honest), "notes": notes, "ms per round of 11 million weights": milliseconds()}
+    honest = [member for setting in settings for member in Job(setting, arguments.rounds, random).run()]
+    stopped = [member for member in honest if member.stop]
+    failed = [member for member in honest if member.fault]
+    for member in (*stopped, *failed):
+        change = f"accuracy {member.initial_accuracy:.2f} at first, {member.last_accuracy:.2f} in the last average"
+        print(f"honest: {member.setting}: {member.stop[:150] or member.fault}; {change}")
+    warned = sum(member.is_warned for member in honest)
+    print(f"of {len(honest)} honest members, {len(stopped)} are stopped, {len(failed)} fail at the end")
+    figures = {
+        "honest members": len(honest),
+        "honest members warned": warned,
+        "ms per round of 11 million weights": milliseconds(),
+    }
+    targets = {
+        name: {"value": len(each) / len(honest), "target": FALSE_SHARE, "met": len(each) < FALSE_SHARE * len(honest)}
+        for name, each in (("false stops", stopped), ("honest members that fail at the end", failed))
+    }
 
     alike = [setting._replace(sizes=(600, 600, 600)) for setting in settings if setting.sizes == SIZES[0]]
-    for mistake, words in MISTAKES.items():
-        missed: Counter[str] = Counter()
-        jobs = alike if words is OF_UPDATE else alike[::5]  # The other detectors hardly depend on the training.
-        harm = 1.0
-        for setting in jobs:
-            learners = [Learner(setting, rows, random) for rows in setting.sizes]
-            initial = initial_model(setting, random)
-            mistaken, other, _ = run_job(setting, initial, copy.deepcopy(learners), rounds=2, mistake=mistake)
-            if not any(word in line for word in words for line in mistaken.told):
-                missed[_kind_of(setting)] += 1
-                harm = max(harm, other.losses[-1] / run_job(setting, initial, learners, rounds=2)[1].losses[-1])
-        named = len(jobs) - missed.total()
-        print(
-            f"{mistake}: named in {named} of {len(jobs)} jobs",
-            *(f"missed {n} with {kind}" for kind, n in missed.items()),
-            sep="; ",
-        )
-        if missed:
-            print(f"  there, another member's loss was at most {harm:.2f} times that without the mistake")
-        targets[f"named: {mistake}"] = {"value": named, "target": len(jobs), "met": not missed}
-    report("script_mistakes", figures, targets)
+    jobs = [Job(setting, arguments.rounds, random) for setting in alike]
+    plain = [job.run() for job in jobs]
+    for mistake in MISTAKES:
+        found, harmed = measure(mistake, jobs, plain)
+        figures[f"stopped: {mistake}"] = found
+        targets[f"others harmed: {mistake}"] = {"value": harmed, "target": 0, "met": not harmed}
+    report("script_mistakes", figures | {"jobs for each mistake": len(jobs)}, targets)
+
+
+def measure(mistake: str, jobs: list["Job"], plain: list[list["Member"]]) -> tuple[int, int]:
+    """Print and return in how many jobs the mistaken script is stopped, and how many other members are harmed."""
+    found = failed = 0
+    harmed: Counter[str] = Counter()
+    worst = 0.0
+    for job, without in zip(jobs, plain, strict=True):
+        mistaken, *others = job.run(mistake)
+        found += bool(mistaken.stop)
+        failed += sum(bool(member.fault) for member in others)
+        for member, usual in zip(others, without[1:], strict=True):
+            if not member.fault and (gap := usual.accuracy - member.accuracy) > BEHIND:
+                harmed[_kind_of(job.setting)] += 1
+                worst = max(worst, gap)
+    print(
+        f"{mistake}: stopped in {found} of {len(jobs)} jobs; of {2 * len(jobs)} other members, {failed} fail at the "
+        f"end, and {harmed.total()} are harmed, by at most {100 * worst:.0f} points",
+        *(f"  {count} with {kind}" for kind, count in harmed.items()),
+        sep="\n",
+    )
+    return found, harmed.total()
 
 
 def _kind_of(setting: Setting) -> str:
     optimizer = "Adam" if setting.adam else "SGD"
     layers = "batch norm" if setting.batch_norm else "no batch norm"
-    return f"{optimizer}, {layers}, {'epochs' if setting.epochs else 'equal steps'}"
+    return f"{optimizer}, {layers}"
 
 
 @cache
@@ -135,136 +145,138 @@ def charter_of(rounds: int) -> Charter:
         return draft_charter(Path(folder, "draft"), "members", "script", terms, start=start)
 
 
-def honest_job(setting: Setting, rounds: int, random: np.random.Generator) -> list["Member"]:
-    """Run a trial, and then its job."""
-    initial = initial_model(setting, random)
-    learners = [Learner(setting, rows, random) for rows in setting.sizes]
-    clip_norm = np.inf
-    if not setting.epochs:
-        copies = run_job(setting, initial, learners[0].partitions(len(learners)), rounds)
+class Job:
+    """The members' data, and the terms that a trial has given."""
+
+    def __init__(self, setting: Setting, rounds: int, random: np.random.Generator) -> None:
+        self.setting = setting
+        self.initial = initial_model(setting, random)
+        self.charter = charter_of(rounds)
+        self.clip_norm = np.inf
+        learners = [Learner(setting, rows, random) for rows in setting.sizes]
+        self._learners = learners[0].partitions(len(learners))
+        copies = self.run()
+        self._learners = learners
+        hint = TrialUpdate.rounded(*max(each.longest for each in copies))
+        self.charter = self.charter.model_copy(update={"hints": HintTerms(updates=(hint,))})
         losses = np.mean([each.losses for each in copies], axis=0)
         curve = {0: {"loss": losses[0]}, rounds: {"loss": losses[-1]}}
-        if is_clipping_safe(charter_of(rounds), [SimpleNamespace(drawn_steps={STEPS})], curve):
-            clip_norm = CLIP_MARGIN * max(each.longest for each in copies)
-    return run_job(setting, initial, learners, rounds, clip_norm=clip_norm)
+        if not setting.epochs and is_clipping_safe(self.charter, [SimpleNamespace(drawn_steps={STEPS})], curve):
+            self.clip_norm = CLIP_MARGIN * max(each.longest[0] for each in copies)
 
-
-def run_job(
-    setting: Setting, initial: Model, learners: list[Learner], rounds: int, mistake: str = "", clip_norm: float = np.inf
-) -> list["Member"]:
-    """Train, and return the members. The first makes the mistake."""
-    members = [Member(setting, initial, each, rounds, mistake if each is learners[0] else "") for each in learners]
-    average = initial
-    for number in range(rounds):
-        if not all(member.train(number, average, clip_norm) for member in members):
-            break
-        before = average
-        average = {name: np.mean([member.model[name] for member in members], axis=0) for name in initial}
+    def run(self, mistake: str = "") -> list["Member"]:
+        """Train, and return the members. The first makes the mistake. Each call draws the same batches."""
+        first, *others = copy.deepcopy(self._learners)
+        members = [Member(self, first, mistake), *(Member(self, each, "") for each in others)]
+        average = self.initial
+        for number in range(self.charter.rounds):
+            for member in members:
+                member.train(number, average)
+            average = {name: np.mean([member.model[name] for member in members], axis=0) for name in self.initial}
+            for member in members:
+                member.see(number, average, len(members))
         for member in members:
-            member.check_bound(number, before, average)
-            warning = member.updates.warning_for(number, _vector(average), 1 / len(members), len(members) - 1)
-            member.told += [warning] if warning else []
-    else:
-        for member in members:
-            member.finish(initial, average)
-    for member in members:
-        member.script.leave(has_failed=True)
-    return members
+            member.finish()
+        return members
 
 
 class Member:
-    """A script and its peer's checks. `told` has the warnings and errors, and `longest` the norm of its updates."""
+    """A script and its peer's checks.
 
-    def __init__(self, setting: Setting, initial: Model, learner: Learner, rounds: int, mistake: str) -> None:
-        self.setting = setting
-        self.told: list[str] = []
-        self.has_note = False
-        self.had_far_averages = False
-        self.longest = 0.0
-        self._learner = learner
+    Attributes:
+        stop: the error that has stopped its script; empty if none has.
+        fault: the kind of mistake in its result; empty if it ends with the exit code 0.
+        longest: the norm and the steps of its longest update.
+    """
+
+    def __init__(self, job: Job, learner: Learner, mistake: str) -> None:
+        self.setting = job.setting
+        self.stop = self.fault = ""
+        self.is_warned = False
+        self.longest = (0.0, 0)
+        self._job = job
+        self._right_learner = learner
+        self._start_script(mistake)
+        self._averages = [job.initial]
+        self.losses = [self._learner.loss(job.initial)]
+        size = len(_vector(job.initial))
+        statistics = np.arange(size - 2 * HIDDEN if job.setting.batch_norm else size, size)
+        self._updates = UpdateWatch(VectorLayout(size, exempt=statistics, variances=statistics[HIDDEN:]))
+
+    def _start_script(self, mistake: str) -> None:
+        begin_anew()
         self._mistake = mistake
-        self._charter = charter_of(rounds)
+        self._learner = learner = copy.deepcopy(self._right_learner)
         what, _, factor = mistake.partition(" x ")
         learner.inputs *= int(factor) if what == "inputs" else 1
         learner.rate *= int(factor) if what == "learning rate" else 1
         learner.decay = 0.5 if mistake == "weight decay 0.5" else 0.0
-        self.losses = [learner.loss(initial)]
-
-        self.model = copy.deepcopy(initial) | {"body": np.full(4, mistake == "pretrained body", np.float32)}
+        if mistake == "shifted labels":
+            learner.shift_labels()
+        self.model = copy.deepcopy(self._job.initial) | {"body": np.full(4, mistake == "pretrained body", np.float32)}
         self._weights = ArrayWeights(self.model, ())
-        terms = SimpleNamespace(
-            charter=self._charter, shapes=self._weights.shapes(), buffers=STATISTICS, constants=["body"]
+        self._terms: Any = SimpleNamespace(
+            charter=self._job.charter, shapes=self._weights.shapes(), buffers=STATISTICS, constants=["body"]
         )
-        self.script = MistakeWatch(self._weights, terms, {name: name for name in self.model}, is_first_rank=True)
-        self._end_check = self.script.end_check = EndCheck(self._weights, PARAMETERS, checks_files=False)
-        size = len(_vector(initial))
-        statistics = np.arange(size - 2 * HIDDEN if setting.batch_norm else size, size)
-        parameters = sum(initial[name].size for name in PARAMETERS)
-        self._steps = OwnSteps(NormBound.by_own_steps(self._charter, parameters), _vector(initial))
-        self.updates = UpdateWatch(VectorLayout(size, exempt=statistics, variances=statistics[HIDDEN:]))
+        self._watch = MistakeWatch(self._weights, self._terms, {name: name for name in self.model}, is_first_rank=True)
+        self._first_update = FirstUpdate(SimpleNamespace())
 
-    def train(self, number: int, average: Model, clip_norm: float) -> bool:
-        """Make a round; return whether the script goes on."""
-        request = Train(number, _tensors(average | {"body": np.zeros(4, np.float32)}))
-        with self._listening():
-            self._weights.write(request.tensors)
-            self.script.note_request(request, is_global=True)
-            if self._mistake == "break":
-                self.script.leave(has_failed=False)
-                return False
-            if self._mistake == "replaced array":
-                self._learner.train(self.model | {"bias": self.model["bias"].copy()})
-            elif self._mistake != "no training":
-                self._learner.train(self.model)
-            self._checkpoint = copy.deepcopy(self.model)
-            answer = TrainAnswer(None, self._weights.read(list(average)))
-            self.script.note_trained(request, answer)
-        if fault := update_fault(request, answer, self._charter, PARAMETERS):
-            self.told.append(fault)
-            return False
+    def train(self, number: int, average: Model) -> None:
+        """Make a round. After a stop, the corrected script makes it again; an honest one is let through."""
+        if error := self._round(number, average):
+            self.stop = self.stop or error
+            self._start_script("")
+            self._round(number, average)
+            begin_anew()
         norm = _distance(average, self.model)
-        self.longest = max(self.longest, norm)
-        if norm > clip_norm:
-            self.told.append(f"clipped by the factor {norm / clip_norm:.2f}")
+        self.longest = max(self.longest, (norm, self._learner.steps))
+        if norm > self._job.clip_norm:
             for name in PARAMETERS:
-                self.model[name] += (clip_norm / norm - 1) * (self.model[name] - average[name])
+                self.model[name] += (self._job.clip_norm / norm - 1) * (self.model[name] - average[name])
         more_steps = self._learner.steps if self.setting.epochs else 1
-        self.updates.note_update(number, _vector(average), _vector(self.model), more_steps)
-        return True
+        self._updates.note_update(number, _vector(average), _vector(self.model), more_steps)
 
-    def check_bound(self, number: int, before: Model, average: Model) -> None:
-        """Compare an average with the norm bound that a peer derives from its own updates."""
-        self._steps.note(Trained(number, _vector(self.model), None, STEPS), _vector(before))
-        if (bound := self._steps.bound) is not None:
-            radii_away = _distance(before, average) / bound.radius(1)
-            self._steps.note_average(radii_away)
-            self.had_far_averages |= radii_away > 1
-
-    def finish(self, initial: Model, last: Model) -> None:
-        """End the loop and the job."""
-        with self._listening():
-            self._weights.write(_tensors(last))
-            self.script.end_loop(SimpleNamespace(initial_model=lambda: _tensors(initial)), _tensors(last))
-            if self._mistake == "best checkpoint":
-                self.model.update(self._checkpoint)
-            self.script.leave(has_failed=False)
-            self._end_check.run()
-        self.losses.append(self._learner.loss(last))
-        if self._mistake:
-            return
-        with tempfile.TemporaryDirectory() as run:
-            for rounds, loss in zip((0, self._charter.rounds), self.losses, strict=True):
-                note_loss(Path(run), self._charter, Evaluated(rounds, {"loss": loss}))
-            remark = no_improvement(Path(run), had_far_averages=self.had_far_averages)
-        if remark is not None and remark.is_warning:
-            self.told.append(remark.text)
-        self.has_note = remark is not None and not remark.is_warning
-
-    @contextmanager
-    def _listening(self) -> Iterator[None]:
+    def _round(self, number: int, average: Model) -> str | None:
+        """Train, and return why the update is not sent."""
+        request = Train(number, _tensors(average | {"body": np.zeros(4, np.float32)}))
+        self._weights.write(request.tensors)
         with warnings.catch_warnings(record=True, action="always") as caught:
-            yield
-        self.told += [str(each.message) for each in caught]
+            try:
+                self._watch.note_request(request, is_global=True)
+                if self._mistake == "replaced array":
+                    self._learner.train(self.model | {"bias": self.model["bias"].copy()})
+                elif self._mistake != "no training":
+                    self._learner.train(self.model)
+                answer = TrainAnswer(None, self._weights.read(list(average)), steps=self._learner.steps)
+                self._watch.note_trained(request, answer)
+                self._first_update.check(self._terms, request, answer)
+            except ScriptStopped as error:
+                return str(error)
+        self.is_warned |= bool(caught)
+        return update_fault(request, answer, self._job.charter, PARAMETERS)
+
+    def see(self, number: int, average: Model, members: int) -> None:
+        self.is_warned |= bool(self._updates.warning_for(number, _vector(average), 1 / members, members - 1))
+        self._averages.append(average)
+        self.losses.append(self._learner.loss(average))
+
+    def finish(self) -> None:
+        """Choose the last or the best average as `OwnBest` does, and judge it."""
+        *earlier, last = (losses_of_mean(loss, losses_of_mean(self.losses[0], None)) for loss in self.losses)
+        best = min(range(len(earlier)), key=lambda rounds: earlier[rounds].mean)
+        is_rejected = last.are_clearly_above(earlier[best], counts_bias=best >= BIAS_LEARNED_ROUNDS)
+        chosen = best if is_rejected else len(earlier)
+        self.initial_accuracy, self.last_accuracy, self.accuracy = (
+            self._learner.accuracy(self._averages[rounds]) for rounds in (0, -1, chosen)
+        )
+        with tempfile.TemporaryDirectory() as folder:
+            run = Path(folder)
+            (run / STOPS_FILE).touch()
+            save_file({}, run / MODEL_FILE, {"best_rounds": str(chosen)})
+            note_loss(run, self._job.charter, Evaluated(0, {"loss": self.losses[0]}))
+            note_loss(run, self._job.charter, Evaluated(len(earlier), {"loss": self.losses[chosen]}))
+            fault = result_fault(run, self._job.charter)
+        self.fault = "" if fault is None else fault.kind
 
 
 def milliseconds() -> float:

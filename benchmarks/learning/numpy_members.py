@@ -86,15 +86,25 @@ class Learner:
             rows = np.append(np.arange(HELD_OUT), part)
             each.inputs, each._targets = self.inputs[rows], self._targets[rows]
             each._moments = {}
+            each.steps = math.ceil(len(part) / BATCH) if self._setting.epochs else STEPS
         return copies
 
     def loss(self, model: Model) -> float:
         """Return the cross entropy on the held-out rows."""
+        return float(-(self._held_out_logs(model) * self._targets[:HELD_OUT]).sum() / HELD_OUT)
+
+    def accuracy(self, model: Model) -> float:
+        return float(np.mean(self._held_out_logs(model).argmax(axis=1) == self._targets[:HELD_OUT].argmax(axis=1)))
+
+    def shift_labels(self) -> None:
+        """Give each class the number of the next."""
+        self._targets = np.roll(self._targets, 1, axis=1)
+
+    def _held_out_logs(self, model: Model) -> np.ndarray:
         hidden = self.inputs[:HELD_OUT] @ model["first"]
         if self._setting.batch_norm:
             hidden = (hidden - model["norm.running_mean"]) / np.sqrt(model["norm.running_var"] + 1e-5)
-        logs = _log_softmax(np.maximum(hidden + model["bias"], 0) @ model["second"])
-        return float(-(logs * self._targets[:HELD_OUT]).sum() / HELD_OUT)
+        return _log_softmax(np.maximum(hidden + model["bias"], 0) @ model["second"])
 
     def train(self, model: Model) -> None:
         """Make a round's steps in place."""
