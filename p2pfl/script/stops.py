@@ -23,7 +23,7 @@ ALLOWED_VARIABLE = "P2PFL_ALLOW"
 
 
 class ScriptStopped(InvalidConfig):
-    """A mistake has stopped the script before it sent anything. The message names the cause, and what to do."""
+    """A mistake has stopped the script, or spoiled its result. The message names the cause, and what to do."""
 
 
 class _Standing(threading.local):

@@ -1,9 +1,11 @@
 """How a mistake stops a script, and the ways around that."""
 
+import re
 import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +16,7 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, forget_stops, last_stop, read_mistakes
 from p2pfl.node.disk.run_files import STOPS_FILE
-from p2pfl.script import warning
+from p2pfl.script import stop_kinds, warning
 from p2pfl.script.links import peer_link
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.stops import ScriptStopped, stop
@@ -179,3 +181,12 @@ def test_local_weights_fail_the_script_unless_a_file_has_a_global_model(records,
     with pytest.warns(p2pfl.ScriptWarning, match="last.pt"):
         check_last_join()
     assert [each.outcome for each in records] == [outcome]
+
+
+def test_each_kind_that_stops_has_a_row_in_the_reference():
+    page = (Path(__file__).parents[2] / "docs/reference/training.md").read_text()
+    rows = [
+        line for line in page.partition("### Stops")[2].partition("### Warnings")[0].splitlines() if line[:3] == "| `"
+    ]
+    listed = {kind for row in rows for kind in re.findall("`(.*?)`", row.split("|")[1])}
+    assert listed == stop_kinds.ALLOWABLE | stop_kinds.OF_PRIVACY
