@@ -72,9 +72,7 @@ def measure(members: int) -> dict[str, Any]:
         meter.own[2] += 1
         verify(*arguments)
 
-    network = standard_network(
-        Case(1, "none", peers=members, group=8, rounds=ROUNDS, words=WORDS, release="0.3.0"), strict=False
-    )
+    network = standard_network(Case(1, "none", peers=members, group=8, rounds=ROUNDS, words=WORDS), strict=False)
     with (
         patch.object(GroupMachine, "handle", lambda *arguments: meter.handle(handle, *arguments)),
         patch.object(simnet.SimulatedKeyring, "verify", counted),

@@ -15,8 +15,6 @@ not counted. The columns:
 Rows of four peers on loopback run twice: once for the memory, and once for the time, because sampling the memory slows
 a round. The line of JSON also has the processor time of decoding and of the protocol machine.
 
-Rows `as 0.1` have the protections of the first release, without `averaging.protection`.
-
 With dropouts, two of eight peers are killed in the second round, after they uploaded and before they acknowledged. For
 links of 1 Gbit/s, each peer has a network namespace. `veth` connects it to a bridge, with `tc tbf` at both ends.
 
@@ -158,14 +156,13 @@ def name_of(case: Case) -> str:
     shaped = "_1_gbit" if case.shaped else ""
     masks = "masked" if case.masks else "plain"
     parameters = f"{case.parameters / MILLION:g}m"
-    old = "" if case.protected else "_unprotected"
-    return f"{parameters}_{case.members}_peers_{case.suite}_{masks}{bits}_{case.dropouts}_dropouts{shaped}{old}"
+    return f"{parameters}_{case.members}_peers_{case.suite}_{masks}{bits}_{case.dropouts}_dropouts{shaped}"
 
 
 def show(row: Row) -> None:
     """Print a line of the table."""
     case, size = row.case, row.case.vector_bytes
-    what = f"{case.suite} {('masked' if case.protected else 'as 0.1') if case.masks else 'plain'}"
+    what = f"{case.suite} {'masked' if case.masks else 'plain'}"
     bits = "" if case.bits is None or not case.masks else str(case.bits)
     links = "1 Gbit/s" if case.shaped else "loopback"
     print(
@@ -185,18 +182,6 @@ def cases(millions: Sequence[float], rounds: int, seconds: float) -> list[Case]:
                 base = Case(parameters, MEMBERS, suite, masks=False, dropouts=dropouts, seconds=seconds)
                 base = replace(base, rounds=KILL_ROUND + 1 if dropouts else rounds)
                 found += [base, *(replace(base, masks=True, bits=bits) for bits in ring_bits())]
-        found.append(
-            Case(
-                parameters,
-                MEMBERS,
-                "aes",
-                masks=True,
-                bits=ring_bits()[0],
-                rounds=rounds,
-                protected=False,
-                seconds=seconds,
-            )
-        )
         few = Case(parameters, FEW, "aes", masks=False, rounds=rounds, seconds=seconds)
         for shaped in (False, True):
             kept = ring_bits() if shaped else ring_bits()[:1]
@@ -226,12 +211,12 @@ def measure(case: Case) -> Row:
 
 
 def measure_other(case: Case, source: Path) -> Row:
-    """Run a case with the release in the folder `source`, and with the protections that its new charters have.
+    """Run a case with the release in the folder `source`.
 
     Raises:
         CaseFailed: it failed.
     """
-    known = {key: value for key, value in asdict(case).items() if key not in ("protected", "sampled")}
+    known = {key: value for key, value in asdict(case).items() if key != "sampled"}
     program = source / "benchmarks" / "protocol" / "measured_peers.py"
     if not program.is_file():  # before 0.9.0
         program = source / "benchmarks" / "measured_peers.py"
@@ -306,17 +291,11 @@ def targets_of(rows: Sequence[Row], millions: float, steps: Sequence[float], dem
     """Return the targets for which this run has a figure."""
     parameters = round(millions * MILLION)
 
-    def row(
-        members: int, *, masks: bool, bits: int | None = None, shaped: bool = False, protected: bool = True
-    ) -> Row | None:
+    def row(members: int, *, masks: bool, bits: int | None = None, shaped: bool = False) -> Row | None:
         for each in rows:
             case = each.case
             same = (case.parameters, case.members, case.suite, case.dropouts) == (parameters, members, "aes", 0)
-            if (
-                same
-                and (case.masks, case.shaped, case.protected) == (masks, shaped, protected)
-                and (not masks or case.bits == bits)
-            ):
+            if same and (case.masks, case.shaped) == (masks, shaped) and (not masks or case.bits == bits):
                 return each
         return None
 
@@ -330,9 +309,6 @@ def targets_of(rows: Sequence[Row], millions: float, steps: Sequence[float], dem
         found["secure_cpu_seconds"] = target(masked.secure, 0.30)
         found["sent_over_vector_32_bits"] = target(masked.sent / size, 1.95)
         found["memory_bytes"] = target(masked.anonymous, 3 * size + MEMORY_EXTRA)
-        before = row(MEMBERS, masks=True, bits=widest, protected=False)
-        if before is not None:
-            found["protection_cpu_seconds"] = target(masked.cpu - before.cpu, 0.25)
         if plain is not None:
             found["masked_over_plain_8_peers"] = target(masked.best / plain.best, 2.3)
     if short is not None and short.case.bits == 16:
@@ -391,7 +367,7 @@ def compare(rows: Sequence[Row], source: Path) -> dict[str, Any]:
     found = {}
     for row in rows:
         case = row.case
-        if case.masks and case.protected and not case.shaped and not case.dropouts:
+        if case.masks and not case.shaped and not case.dropouts:
             try:
                 other = measure_other(case, source)
             except CaseFailed as error:

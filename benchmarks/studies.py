@@ -69,9 +69,7 @@ def run_sums(count: int) -> float:
 
 def run_rounds(count: int) -> None:
     """Average 100 numbers so many times. The simulated signatures are cheaper than real ones."""
-    network = standard_network(
-        Case(0, faults=Schedule(), peers=MEMBERS, rounds=count, words=NUMBERS, release="0.3.0"), strict=False
-    )
+    network = standard_network(Case(0, faults=Schedule(), peers=MEMBERS, rounds=count, words=NUMBERS), strict=False)
     network._machines.checks = ()  # They are no part of a round.
     network.run(1000)
 

@@ -97,7 +97,12 @@ def charter_for(
         task=TaskTerms(source="digits", sha256="0" * 64),
         model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=parameters),
         training=TrainingTerms(rounds=rounds),
-        averaging=AveragingTerms(topology=topology, tolerance=tolerance, settle_rounds=settle_rounds),  # type: ignore[arg-type]
+        averaging=AveragingTerms(
+            topology=topology,  # type: ignore[arg-type]
+            tolerance=tolerance,
+            settle_rounds=settle_rounds,
+            protection=PROTECTION,
+        ),
         deadlines=Deadlines(start=start, round=patience, heartbeat=silence / 4, silence=silence),
         members=members,
     )
@@ -349,10 +354,8 @@ class GroupPump(Pump[int, GroupMachine]):
         change_clip: the largest change of a value, where changes are averaged in words of 16 bits.
         privacy: noise on updates, which then have a norm of 1 at most.
         samples: each member's number of samples, if that is its weight.
-        protection: the charter's protections against dishonest members; by default those of new charters.
     """
 
-    protection: int | None = PROTECTION
     masked = False
     change_clip: float | None = None
     privacy: PrivacyTerms | None = None
@@ -365,7 +368,6 @@ class GroupPump(Pump[int, GroupMachine]):
         averaging = made.averaging.model_copy(
             update={"group_size": size, "colluders": colluders, "masks": "on" if self.masked else "off"}
         )
-        averaging = averaging.model_copy(update={"protection": self.protection})
         if self.samples:
             averaging = averaging.model_copy(update={"weights": "samples", "samples_max": max(self.samples)})
         training = made.training.model_copy(update={"clip_norm": 1.0 if self.privacy is not None else 0.0})

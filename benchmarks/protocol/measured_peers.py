@@ -99,7 +99,6 @@ class Case:
         rounds: the number of rounds. The first is not counted.
         dropouts: how many of `VICTIMS` are killed in round `KILL_ROUND`, after all others have acknowledged the uploads
             and before they do.
-        protected: whether the charter has `averaging.protection`, as new ones do.
         shaped: whether every peer has a network namespace of its own, with 1 Gbit/s in each direction.
         seconds: the time limit of the measurement.
         sampled: whether a thread in each peer samples its memory. Where the cores are busy, its wake-ups make a round
@@ -113,7 +112,6 @@ class Case:
     bits: int | None = None
     rounds: int = 4
     dropouts: int = 0
-    protected: bool = True
     shaped: bool = False
     seconds: float = 600.0
     sampled: bool = True
@@ -400,7 +398,6 @@ def _federation(path: Path, case: Case) -> LocalFederation:
         "masks": "on" if case.masks else "off",
         "settle_rounds": 0,
         **({} if case.masks else {"audit": "off"}),  # masked rounds are compared with the cheapest ones
-        **({} if case.protected else {"protection": None}),
         **({} if case.bits is None or not case.masks else {"bits": case.bits}),
     }
     terms = {

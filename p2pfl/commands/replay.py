@@ -60,12 +60,6 @@ def replay(
     save: Annotated[
         Path | None, typer.Option(help="Write the trace to this file, and print only how the run ended.")
     ] = None,
-    protection: Annotated[
-        int | None,
-        typer.Option(
-            min=1, max=4, help="With --seed: averaging.protection, by default as in new charters; 1 for none."
-        ),
-    ] = None,
     waits: Annotated[bool, typer.Option("--waits", help="With --seed: the same as --release 0.5.0.")] = False,
     noise: Annotated[float, typer.Option(min=0, help="With --seed: privacy.noise, for updates of norm 1.")] = 0.0,
     last_sum: Annotated[bool, typer.Option("--last-sum", help="With --seed: --waits and averaging.last_sum.")] = False,
@@ -82,7 +76,6 @@ def replay(
     The seed determines the whole run, so the same options always print the same. The exit code is 1 if the run
     violated an invariant.
     """
-    from p2pfl.core.terms import PROTECTION
     from p2pfl.simulation.generations import NEWEST, OLDEST
     from p2pfl.simulation.halved import HALVED
     from p2pfl.simulation.in_words import tell
@@ -106,30 +99,23 @@ def replay(
         "last_sum",
     )
     if trace is not None:
-        refuse_options(
-            context, (*mix_options, "matrix", "protection", "release"), "applies to --seed, not to a trace's file"
-        )
+        refuse_options(context, (*mix_options, "matrix", "release"), "applies to --seed, not to a trace's file")
     if matrix:
         refuse_options(context, mix_options, "does not apply to --matrix")
     else:
         refuse_options(context, ("kill", "lie", "role"), "applies to --matrix only")
     if save is not None:
         refuse_options(context, ("peer", "round_", "all_"), "does not apply to --save, which writes the whole trace")
-    protection = protection or PROTECTION
     release = release or (OLDEST if waits or reconnect or last_sum else NEWEST)
     if trace is not None:
         lines, violation = load(trace)
     elif matrix:
-        lines, violation = run_matrix(
-            replace(plan_of(seed or 0, matrix, kill, lie, role), protection=protection, release=release)
-        )
+        lines, violation = run_matrix(replace(plan_of(seed or 0, matrix, kill, lie, role), release=release))
     else:
         network = {"peers": peers, "topology": topology, "group": group, "masked": masks, "waits": waits}
         network |= {"noise": noise, "clip_norm": 1.0 if noise else 0.0, "reconnect": reconnect, "last_sum": last_sum}
         network |= HALVED if halved else {}
-        lines, violation = run_mix(
-            seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection, release=release
-        )
+        lines, violation = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted, release=release)
     if save is not None:
         save.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         say(f"{save}: {len(lines)} lines")

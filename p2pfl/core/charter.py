@@ -18,7 +18,6 @@ from p2pfl.core.privacy_account import Charge, epsilon_spent
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
     LARGE,
-    PROTECTION,
     AveragingTerms,
     Deadlines,
     ExampleTerms,
@@ -199,7 +198,7 @@ class Charter(BaseCharter):
         """Whether the other settings allow `averaging.last_sum`."""
         averaging = self.averaging
         has_stars = averaging.is_graph and averaging.masks == "on"
-        return has_stars and averaging.protection == PROTECTION and self.deadlines.training is not None
+        return has_stars and self.deadlines.training is not None
 
     @property
     def has_last_sum(self) -> bool:
@@ -228,7 +227,7 @@ class Charter(BaseCharter):
         the key.
         """
         becomes_large = before < LARGE <= self.size
-        if not (becomes_large and self.averaging.can_combine):
+        if not becomes_large or self.averaging.is_graph:
             return self
         return self.model_copy(update={"averaging": self.averaging.model_copy(update={"combine_groups": True})})
 

@@ -62,7 +62,6 @@ CONFLICTS = (
     Conflict(f.SHARING, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove them, or use `p2pfl study`"),
     Conflict(f.COHORTS, f.GRAPH, _NO_GROUPS),
     Conflict(f.COMBINED_GROUPS, f.GRAPH, _NO_GROUPS),
-    Conflict(f.COMBINED_GROUPS, f.LOW_PROTECTION, _PROOF),
     Conflict(f.SUMMED_SCALES, f.GRAPH, "because it needs a round with all members in one sum"),
 
     Conflict(f.RECORD_DP, f.EXACT_SHARING, _NO_NOISE, step=_EVALUATE_LATER),
@@ -88,7 +87,6 @@ CONFLICTS = (
         step="set training.clip_norm to the largest L2 norm of an update",
     ),
 
-    Conflict(f.METRICS, f.NO_PROTECTION, _ONE_MODEL),
     Conflict(f.METRICS, f.PARTS, _ONE_MODEL),
     Conflict(f.MONITOR, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove it, and stop early with training.patience"),
     Conflict(f.MONITOR, f.LOSSY_BITS, _ONE_MODEL),
@@ -121,7 +119,6 @@ CONFLICTS = (
     Conflict(f.DEFENSE, f.EXTRAPOLATION, "which would also lengthen a poisoned update"),
     Conflict(f.NORM_CHECK, f.NO_MASKS, _MASKED_ONLY),
     Conflict(f.NORM_CHECK, f.NO_AUDIT, _PROOF),
-    Conflict(f.NORM_CHECK, f.NO_PROTECTION, _PROOF),
     Conflict(f.NORM_CHECK, f.WEIGHTS, "because a weight changes the length of an update"),
     Conflict(f.NORM_CHECK, f.COLLUDERS, "because it finds one malicious member"),
     Conflict(f.NORM_CHECK, f.MEMBER_DP, "because noise hides the length of updates", Refused.PLANNING),

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from p2pfl.core.algorithm_traits import Traits
 from p2pfl.core.contribution_terms import ContributionTerms
-from p2pfl.core.terms import PROTECTION, AveragingTerms, Deadlines, PrivacyTerms, SharedTerms, TaskTerms, TrainingTerms
+from p2pfl.core.terms import AveragingTerms, Deadlines, PrivacyTerms, SharedTerms, TaskTerms, TrainingTerms
 from p2pfl.core.terms.series import Parameters
 
 
@@ -125,14 +125,6 @@ NO_AUDIT = Feature(
 )
 COLLUDERS = Feature(
     "with averaging.colluders > 1", lambda job: job.averaging.colluders > 1, "set averaging.colluders to 1"
-)
-LOW_PROTECTION = Feature(
-    f"without averaging.protection = {PROTECTION}",
-    lambda job: job.averaging.protection != PROTECTION,
-    f"set averaging.protection to {PROTECTION}",
-)
-NO_PROTECTION = Feature(
-    "without averaging.protection", lambda job: job.averaging.protection is None, LOW_PROTECTION.step
 )
 NO_WAITING = Feature("without deadlines.training", lambda job: job.deadlines.training is None)
 

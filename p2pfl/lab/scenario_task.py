@@ -10,6 +10,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import PROTECTION, SET_PROTECTION
 from p2pfl.lab.evaluation_batch import evaluation_batch
 from p2pfl.lab.settings.own_table import OWNERS, TARGET, table_of
 from p2pfl.lab.settings.plugins import attack_of
@@ -78,6 +79,8 @@ def _exclude_constants(task: Task, data: Data) -> None:
 def _verify_simulable(scenario: Scenario, task: Task) -> None:
     """Refuse features of the task, and settings, that a simulation would silently ignore."""
     verify_dense(scenario)
+    if scenario.averaging.protection not in (None, PROTECTION):  # A stored run's scenario with it still opens.
+        raise InvalidConfig(SET_PROTECTION)
     if type(task).for_member is not Task.for_member:
         raise InvalidConfig(
             f"{type(task).__name__}.for_member gives members different models, and simulated peers all have one; "

@@ -17,7 +17,8 @@ import trio
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError, TransportError
 from p2pfl.core.ids import PeerId
-from p2pfl.core.text import printable
+from p2pfl.core.terms import LOW_PROTECTION
+from p2pfl.core.text import printable, quoted
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.charter_history import CharterHistory
@@ -39,6 +40,7 @@ from p2pfl.node.disk.versions import with_charter_inside
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.forwarding import ForwardingTerms
 from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.monitoring.advice import protection_step
 from p2pfl.node.monitoring.health import Endpoint, listen
 from p2pfl.node.monitoring.logs import logger, logging_to
 from p2pfl.node.network.refusals import Refusals
@@ -250,6 +252,11 @@ class _StandingPeer:
             if self._ledger.is_restored:  # The backup's charter may list members that have been removed since.
                 await trio.sleep(1)
                 continue
+            if charter.averaging.has_low_protection:
+                self._tell(
+                    f"{home.charter_path}: {LOW_PROTECTION}; {protection_step(quoted(home.path))}", logging.ERROR
+                )
+                return
             try:
                 charge_own_training(self._ledger)  # to the privacy budget of this member's data
             except P2pflError as error:

@@ -152,7 +152,8 @@ def write_next_initial(home: Home, charter: Charter, path: Path) -> None:
         save_last_average(home)
     last = first_file(home.run_path, AVERAGE_FILE, OFFERED_FILE)  # The second is an average under the earlier charter.
     if last is None:
-        raise InvalidConfig(f"{home.run_path}: has no trained model: {home.config.name} has no average; run its peer")
+        step = "begin anew with p2pfl charter new" if charter.averaging.has_low_protection else "run its peer"
+        raise InvalidConfig(f"{home.run_path}: has no trained model: {home.config.name} has no average; {step}")
     about = {"charter": charter.hash().hex(), "task": charter.task.source, "rounds": metadata_in(last)["rounds"]}
     about[CREATED_FOR] = purpose_of(charter.task, charter.model.parameters)
     # The result is the present initial model, with the tensors of the average in place of its own.

@@ -10,7 +10,6 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.faults import Schedule, decode_schedule, encode_schedule
 from p2pfl.simulation.generations import NEWEST, OLDEST
 from p2pfl.simulation.mixes import MIXES
@@ -41,7 +40,6 @@ class Case:
         bits: 16 to sum the changes from the last average as integers of 16 bits; 32 to sum whole models.
         halved: whether the charter has `averaging.halved`. The learning rate then jumps between rounds.
         clip_norm: the largest L2 norm of an update; 0 for no limit.
-        protection: which protections against dishonest members are in force; see `AveragingTerms`.
         weighted: whether members have the weights 1/n, 2/n, ..., 1 in averages, as if by their numbers of samples.
         median: whether members take the median over the groups' averages.
         measured: whether members prove that no update is longer than `clip_norm`.
@@ -69,7 +67,6 @@ class Case:
     bits: int = 32
     median: bool = False
     clip_norm: float = 0.0
-    protection: int = PROTECTION
     measured: bool = False
     combined: bool = True
     together: bool = False
@@ -108,8 +105,9 @@ def decode_case(text: str) -> Case:
         if values.pop("case") != 1:
             raise InvalidConfig("this version reads cases of version 1 only")
         faults = values.pop("faults")
+        values.pop("protection", None)  # Earlier releases had several levels. The case runs at today's.
         # Cases that were saved before these settings existed ran without them.
-        values = {"masked": False, "protection": 1, "combined": False, "release": OLDEST, **values}
+        values = {"masked": False, "combined": False, "release": OLDEST, **values}
         return Case(**values, faults=None if faults is None else decode_schedule(faults))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidConfig(f"not a case of the simulated network: {error!r}") from error

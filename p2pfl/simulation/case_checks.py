@@ -7,7 +7,6 @@ sum, is read from one peer's *plan*.
 
 import math
 
-from p2pfl.core.guards import guards_of
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
@@ -71,8 +70,7 @@ def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> Average
     """Return the invariant that each average that a peer adopts is what the uploads of its round give."""
     # On an overlay without a join, gossip follows the training, and its averages are not checked here.
     checked_rounds = math.inf if plan.is_group(plan.rounds) else case.rounds
-    # At the highest protection, the rounds after training take medians in place of means.
-    first_median_round = plan.closing_round if guards_of(case.protection).checks_all else math.inf
+    first_median_round = plan.closing_round  # The rounds after training take medians in place of means.
     deviation = case.noise * case.clip_norm / math.sqrt(plan.min_survivors - plan.colluders) if case.noise else 0.0
     model_encoding = FixedPoint(CLIP, 32, deviation)
     change_encoding = FixedPoint(CHANGE_CLIP, 16, deviation)
@@ -105,7 +103,6 @@ def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
         least_sum=plan.min_survivors,
         least_weight=plan.min_weight / WEIGHT_ONE,
         clip_norm=case.clip_norm,
-        protection=case.protection,
         has_median=case.median,
         are_measured=case.measured,
         spare_rounds=plan.closing_round - plan.rounds,

@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, PrivacyTerms, TaskTerms, TrainingTerms
+from p2pfl.core.terms import PROTECTION, AveragingTerms, Deadlines, ModelTerms, PrivacyTerms, TaskTerms, TrainingTerms
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
@@ -89,7 +89,6 @@ def charter_of(case: Case) -> Charter:
     """Return the charter of a simulated consortium, without salts and signatures."""
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
-    protection: Any = case.protection if case.protection > 1 else None  # A charter leaves out level 1.
     digits = len(str(case.peers - 1))  # Leading zeros make the names sort by place.
     members = tuple(
         Member(name=f"m{place:0{digits}}", peer_id=f"peer-{place}", addresses=("/memory",))
@@ -111,7 +110,7 @@ def charter_of(case: Case) -> Charter:
             settle_rounds=10 if topology == "groups" else 100,
             weights="samples" if case.weighted else "equal",
             samples_max=case.peers if case.weighted else None,
-            protection=protection,
+            protection=PROTECTION,
         ),
         deadlines=Deadlines() if case.only_pauses else Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
         privacy=PrivacyTerms(noise=case.noise, epsilon=_EPSILON) if case.noise else None,

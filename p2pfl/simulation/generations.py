@@ -49,7 +49,7 @@ TERMS = (
 )
 """Oldest first. A row sees the terms above it, and may replace them."""
 OLDEST = "0.3.0"
-"""It has none of `TERMS`. For still older charters, a case also sets `protection` and `combined`."""
+"""It has none of `TERMS`. For still older charters, a case also sets `combined`."""
 RELEASES = (OLDEST, *dict.fromkeys(term.release for term in TERMS))
 NEWEST = RELEASES[-1]
 

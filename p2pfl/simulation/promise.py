@@ -16,7 +16,6 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.guards import guards_of
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import RoundEnded
@@ -60,7 +59,6 @@ class Promise:
         least_sum: the fewest members that a sum may have.
         least_weight: the smallest weight of a member, where the largest is 1.
         clip_norm: the largest L2 norm of an update; 0 for no limit.
-        protection: the level of protection against liars, 1 to 4; `p2pfl.core.guards` lists what each turns on.
         has_median: whether members take the median over the groups' averages.
         are_measured: whether members prove that no update is longer than `clip_norm`.
         means: the rounds in which members take the mean over the groups' averages.
@@ -75,7 +73,6 @@ class Promise:
     least_sum: int
     least_weight: float = 1.0
     clip_norm: float = 0.0
-    protection: int = 1
     has_median: bool = False
     are_measured: bool = False
     means: frozenset[int] = frozenset()
@@ -109,8 +106,8 @@ class Promise:
 
     def largest_value(self, round: int, weight: float, *, is_change: bool) -> float:
         """Return the absolute value at which the contribution of a member with this weight is clipped."""
-        if guards_of(self.protection).checks_all and round >= self.rounds + self.spare_rounds:
-            return math.inf  # At level 4, the sums after training have no masks, so nothing is clipped.
+        if round >= self.rounds + self.spare_rounds:
+            return math.inf  # The sums after training have no masks, so nothing is clipped.
         return (self.change_clip if is_change else self.clip) / weight
 
     def longest_checked_step(self, honest: int, survivors: int) -> float:
@@ -133,7 +130,6 @@ class Promise:
         base = honest[0].base
         error = self.rounding(is_change=base is not None) + 1e-5 * (1 + np.abs(models).max(axis=0))
         anywhere = Range(np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf))
-        guards = guards_of(self.protection)
         is_after_training = ended.settling and ended.round >= self.rounds + self.spare_rounds
 
         # A mean over groups: other groups may have liars. The check `MeansComputed` covers these rounds.
@@ -143,8 +139,8 @@ class Promise:
         if self.has_median and not is_after_training:
             low, high = range_of_round[ended.round]
             return Range(low - error, high + error)
-        # At level 4, members take the median of the uploads after training. An honest majority keeps it in its range.
-        if is_after_training and guards.checks_all and 2 * len(honest) > survivors:
+        # Members take the median of the uploads after training. An honest majority keeps it in its range.
+        if is_after_training and 2 * len(honest) > survivors:
             return Range(models.min(axis=0) - error, models.max(axis=0) + error)
         # The ordinary case: all survivors are honest, and the average is their weighted mean.
         if len(honest) == survivors:
@@ -152,8 +148,7 @@ class Promise:
             mean = weights @ models / weights.sum()
             return Range(mean - error, mean + error)
         # A liar is in the sum. Only the size of the masked words limits the average, and nothing does without masks.
-        is_masked_after_training = guards.checks_final_sums and not guards.checks_all  # at levels 2 and 3
-        if is_after_training and not is_masked_after_training:
+        if is_after_training:
             return anywhere
         middle = np.zeros_like(models[0]) if base is None else base.astype(np.float64)
         largest = (self.clip if base is None else self.change_clip) / self.least_weight + error

@@ -23,7 +23,7 @@ from p2pfl.simulation.case import HORIZON, decode_case, encode_case
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
-from p2pfl.simulation.generations import OLDEST, RELEASES
+from p2pfl.simulation.generations import RELEASES
 from p2pfl.simulation.halved import HALVED
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.mixes import MIXES
@@ -64,7 +64,6 @@ NETWORKS: tuple[dict[str, Any], ...] = (
 OLDER_TERMS: tuple[dict[str, Any], ...] = (
     *({"release": release} for release in RELEASES[:-1]),
     {"release": "0.5.0", "reconnect": True},  # as in a consortium without forwarding, whose graphs settle
-    *({"release": OLDEST, "protection": level} for level in (1, 3)),
 )
 """Fields of `Case` for the terms that stored charters have."""
 OLDER_SHARE = 0.15
@@ -116,7 +115,7 @@ class Failure:
         usual = Case(0)
         options = [
             f" --{name} {value}"
-            for name in ("group", "peers", "topology", "bits", "protection", "noise")
+            for name in ("group", "peers", "topology", "bits", "noise")
             if (value := getattr(self.case, name)) != getattr(usual, name)
         ]
         if not self.case.masked:

@@ -106,7 +106,7 @@ def test_only_the_draft_whose_code_was_compared_is_signed(
 @pytest.mark.parametrize("words", ["sign", "change --announce 127.0.0.1:4999", "charter sign"])
 def test_whatever_signs_shows_first_what_differs_and_gets_weaker(tmp_path, capsys, monkeypatch, words) -> None:
     *_, own, liar = homes = found(tmp_path, 4, "quadratics")
-    weaker = Drafts(liar).present.averaging.model_dump() | {"masks": "off", "protection": None, "colluders": 0}
+    weaker = Drafts(liar).present.averaging.model_dump() | {"masks": "off", "colluders": 0}
     store = propose(liar, 60, terms={"averaging": weaker})
     for home in homes:
         join_draft(home, store)
@@ -123,7 +123,6 @@ def test_whatever_signs_shows_first_what_differs_and_gets_weaker(tmp_path, capsy
     assert "m2" in kept.read().signatures
     for line in (
         "proposed by m3",
-        "averaging.protection: 4 -> not there",
         "averaging.colluders: 1 -> 0",
         "WEAKER    without secure aggregation",
     ):

@@ -63,7 +63,7 @@ def test_corrections_that_must_sum_to_zero_are_refused() -> None:
 def measured(members: int = 8, parameters: int = 1_000_000, **training: object) -> Charter:
     made = charter_for(members, parameters, topology="groups")
     terms = TrainingTerms(**({"clip_norm": 0.5} | training))  # type: ignore[arg-type]
-    averaging = AveragingTerms(defense="norm-check", protection=2)
+    averaging = AveragingTerms(defense="norm-check", protection=4)
     return made.model_copy(update={"averaging": averaging, "training": terms})
 
 
@@ -89,7 +89,7 @@ def test_which_federations_can_prove_the_length_of_updates(charter: Charter, rea
     assert reason in length_faults(charter)[0]
 
 
-@pytest.mark.parametrize("other", [{"masks": "off"}, {"protection": None}, {"colluders": 2}, {"audit": "off"}])
+@pytest.mark.parametrize("other", [{"masks": "off"}, {"colluders": 2}, {"audit": "off"}])
 def test_a_norm_check_needs_checked_masks_and_looks_for_one_liar(other: dict[str, object]) -> None:
     with pytest.raises(ValidationError, match="defense = norm-check does not work"):
         Charter(**merged(measured().model_dump(), {"averaging": other}))

@@ -92,11 +92,6 @@ def test_only_metrics_during_training_need_one_group():
     assert "at most 128" in sharing_faults(charter_with("training.rounds=0"), 129)[0]
 
 
-def test_metrics_need_a_common_end():
-    with pytest.raises(InvalidConfig, match="protection to 4"):
-        validate(Charter, SHARING | {"averaging": {}}, "job")
-
-
 def test_a_new_version_of_a_charter_does_not_sum_again():
     charter = charter_with(f"shared.statistics.count.type=int64 continues={'a' * 64}")
     assert "sum its statistics again" in sharing_faults(charter, 3)[0]

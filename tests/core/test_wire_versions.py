@@ -12,7 +12,6 @@ from p2pfl.core.errors import Malformed, WrongVersion
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import (
     ALL_KINDS,
-    FIRST_KINDS,
     KINDS,
     Acknowledged,
     Adopted,
@@ -125,7 +124,6 @@ def frames(version: int) -> Mapping[str, Message]:
         "Ping": Ping(CHARTER, Round(2**48)),
         "Update": Update(CHARTER, ROUND, 2**33, 0.1, True, 40_000),
         "Bye": Bye(CHARTER, Round(0)),
-        "Have": Have(CHARTER, ROUND, 2, SESSION, (*range(len(FIRST_KINDS) - 1), 2**64 - 1)),
         "Have-of-all-kinds": Have(CHARTER, ROUND, 2, SESSION, (*range(len(KINDS) - 1), 2**64 - 1)),
         "Have-of-lengths": Have(CHARTER, ROUND, 2, SESSION, (*range(len(ALL_KINDS) - 1), 2**64 - 1)),
         "Want": Want(CHARTER, ROUND, SESSION, Part.AVERAGE, 63),
@@ -153,7 +151,7 @@ def test_every_stored_frame_is_read_and_written_as_it_was(version: int, name: st
 
 def test_every_kind_of_message_and_statement_is_stored_in_every_version_that_is_spoken() -> None:
     assert {type(message) for message in frames(VERSION).values()} == set(get_args(Message))
-    assert {type(content) for content in CONTENTS} == {*ALL_KINDS, FalseSum}
+    assert {type(content) for content in CONTENTS} == {*ALL_KINDS, Complaint}
     for version in range(SPOKEN.lowest, SPOKEN.highest + 1):
         files = {file.stem for file in (FOLDER / f"wire-v{version}").iterdir()}
         assert files == set(frames(version)), "a frame that is stored stays"

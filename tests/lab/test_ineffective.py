@@ -50,7 +50,6 @@ TRIALS = {
     "cost.slowness": (5.0, {"cost.slow": 1}),
     **dict.fromkeys(["attackers.count", "averaging.settle_rounds"], (2, None)),
     **dict.fromkeys(["attackers.fraction", "averaging.alpha_min", "averaging.tolerance"], (0.25, None)),
-    "averaging.protection": (2, None),
     "security.suite": ("gm", None),
     "security.channel": ("noise", None),
 }

@@ -39,7 +39,7 @@ TERMS = [
     {**WEIGHTED, "averaging.weight_classes": 2, "averaging.alpha_min": 0.1},
     {"averaging.masks": "on", "averaging.clip": 8.0, "averaging.bits": 16, "averaging.change_clip": 0.25},
     {"averaging.halved": True, "averaging.masks": "on", "averaging.trained_only": True},
-    {"averaging.parts": 2, "averaging.protection": 3, "averaging.bounds": "agreed"},
+    {"averaging.parts": 2, "averaging.protection": 4, "averaging.bounds": "agreed"},
     {"averaging.random_parts": 2, "averaging.combine_groups": True},
     {**MEMBER_DP, "privacy.noise": 7.0, "privacy.delta": 1e-6, "privacy.survivors": 4},
     {f"privacy.examples.{key}": value for key, value in {"clip": 2.0, "epsilon": 5.0, "delta": 1e-6}.items()},

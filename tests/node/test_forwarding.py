@@ -32,7 +32,7 @@ SIZE = 80_000
 @pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 def test_third_members_forward_an_upload_that_is_withheld_from_its_aggregator(masked: bool) -> None:
     made = charter_for(MEMBERS, SIZE, topology="groups", rounds=ROUNDS, start=20.0)
-    terms = {"group_size": MEMBERS, "colluders": 1, "protection": 4, "masks": "on" if masked else "off"}
+    terms = {"group_size": MEMBERS, "colluders": 1, "masks": "on" if masked else "off"}
     charter = made.model_copy(update={"averaging": made.averaging.model_copy(update=terms)})
     roster, initial = charter.roster(), np.random.default_rng(5).standard_normal(SIZE).astype(np.float32)
     addresses = {peer: (f"/ip4/127.0.0.1/tcp/{port}",) for peer, port in zip(roster, free_ports(MEMBERS), strict=True)}

@@ -13,11 +13,15 @@ from typing import Any
 
 import pytest
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_task
+from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
-from tests.released.answers import answer, output, unpack
+from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.node.switch import switch_to_next_charter
+from tests.released.answers import answer, exported, output, unpack
 from tests.released.folders import BANKS, HERE, RELEASED, RELEASES, each_release, stopped  # noqa: F401
 from tests.released.task_versions import SAMPLES, behavior
 
@@ -26,6 +30,7 @@ ANSWERS = [
     for released in RELEASED
     for command, expected in json.loads((released / "answers.json").read_text("utf-8")).items()
 ]
+WITHOUT_PROTECTION = HERE / "5d62572"
 TRAINED_AGAIN = {"alone", "gain"}
 """What a report measures on models that it trains itself; another processor rounds differently on the way."""
 
@@ -69,10 +74,9 @@ def rounds_of(folder: Path) -> list[int]:
     return [event.round for event in events if isinstance(event, RoundEnded)]
 
 
-@pytest.mark.long_except("1a3f03c")
 @pytest.mark.alone
 @pytest.mark.timeout(300)
-@each_release
+@pytest.mark.parametrize("released", [HERE / "1a3f03c"], ids=["1a3f03c"])
 def test_members_that_the_release_stopped_go_on_where_they_were(
     released: Path,
     stopped: Path,  # noqa: F811
@@ -93,6 +97,48 @@ def test_members_that_the_release_stopped_go_on_where_they_were(
         ended = [event for event in events if isinstance(event, RoundEnded)]
         assert [event.round for event in ended] == list(range(len(ended)))
         assert {(event.outcome, len(event.heard)) for event in ended[: stopped_at + 2]} == {("full", 2)}
+
+
+def draft_and_sign_the_next_version(half: Path, *options: str) -> None:
+    """Run the commands that the refusal of a low level of protection names."""
+    output("charter", "next", str(half / "next"), "--config", str(half / "bank-a"), *options)
+    draft = str(half / "next" / "charter.toml")
+    for bank in BANKS:
+        output("charter", "join", draft, "--config", str(half / bank))
+    for bank in BANKS:
+        output("charter", "sign", draft, "--config", str(half / bank))
+
+
+def test_a_charter_without_protection_does_not_train_and_its_next_version_has_the_last_model(tmp_path: Path) -> None:
+    unpack(WITHOUT_PROTECTION, tmp_path)
+    folder = tmp_path / "half" / "bank-a"
+    step = f"run p2pfl charter next NEW-FOLDER --config {folder}; every member then runs p2pfl charter join and"
+    with pytest.raises(InvalidConfig, match=r"averaging\.protection is below 4") as refusal:
+        Peer.prepare(open_home(folder))
+    assert step in str(refusal.value)
+    assert step in json.loads(output("status", str(folder), "--json"))["next"]
+    output("export", str(folder), str(tmp_path / "last.safetensors"), "--unfinished")
+
+    draft_and_sign_the_next_version(folder.parent)
+    peer = Peer.prepare(switch_to_next_charter(open_home(folder)))
+    assert peer.federation.charter.averaging.protection == 4
+    first_model = folder.parent / "next" / "initial.safetensors"
+    assert exported(first_model)["tensors"] == exported(tmp_path / "last.safetensors")["tensors"]
+
+
+@pytest.mark.long
+@pytest.mark.alone
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("released", [WITHOUT_PROTECTION], ids=["5d62572"])
+def test_members_without_protection_finish_under_the_next_version(stopped: Path, request) -> None:  # noqa: F811
+    draft_and_sign_the_next_version(stopped, "--rounds", "2")
+    running = request.getfixturevalue("running")
+    assert {bank: peer.communicate()[1] for bank, peer in running.items()} == dict.fromkeys(BANKS, "")
+    runs = [open_home(stopped / bank).run_path for bank in BANKS]
+    first, *others = (exported(run / "model.safetensors") for run in runs)
+    assert [other["tensors"] for other in others] == [first["tensors"]] * 2
+    ended = [entry.event for entry in read_trace(runs[0] / TRACE_FILE) if isinstance(entry.event, RoundEnded)]
+    assert [(event.outcome, len(event.heard)) for event in ended[:2]] == [("full", 2)] * 2
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ def ask_for_everything(monkeypatch, case):
     "case",
     [
         pytest.param(RING, id="ring"),
-        pytest.param(replace(RING, release="0.3.0", protection=1), id="first release"),
+        pytest.param(replace(RING, release="0.3.0"), id="oldest terms"),
         pytest.param(Case(1, "none", peers=6, group=3, rounds=2, masked=False, release="0.3.0"), id="unmasked groups"),
         pytest.param(Case(1, "none", release="0.3.0"), id="groups", marks=pytest.mark.long),
         pytest.param(

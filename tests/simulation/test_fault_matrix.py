@@ -21,10 +21,9 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation import case_checks, standard
 from p2pfl.simulation.absence import PEERS, absence_network, absences, story
 from p2pfl.simulation.faults import Crash
-from p2pfl.simulation.generations import NEWEST, OLDEST, RELEASES
+from p2pfl.simulation.generations import NEWEST, RELEASES
 from p2pfl.simulation.invariants import Check, InvariantViolated
 from p2pfl.simulation.matrix import (
-    NEED_PROTECTION,
     STAGES,
     CaseResult,
     Kill,
@@ -84,7 +83,7 @@ def test_every_stage_alone(seed: int) -> None:
     assert not excused(verdicts)
 
 
-@pytest.mark.long_except("1-416-4", "1-418-4", "1-52-8", "1-49-8", "1-89-8", "1-116-8", "1-386-8", "4-416-4")
+@pytest.mark.long_except("416-4", "418-4", "52-8")
 @pytest.mark.parametrize(
     ("seed", "members"),
     [
@@ -97,10 +96,9 @@ def test_every_stage_alone(seed: int) -> None:
         (386, 8),  # one that was cut off takes nobody for gone that it has only not heard again
     ],
 )
-@pytest.mark.parametrize("protection", [1, 4])
-def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protection: int) -> None:
-    """These seeds failed once, under a charter without `protection`."""
-    verdict = run_plan(replace(draw_plan(seed, members, "0.3.0"), protection=protection))
+def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int) -> None:
+    """These seeds failed once."""
+    verdict = run_plan(draw_plan(seed, members, "0.3.0"))
     assert not verdict.reason
     assert not verdict.weak
 
@@ -130,7 +128,7 @@ def test_two_deaths_among_eight_may_void_a_round_only_before_its_check(seed: int
 
 def test_one_that_is_a_round_ahead_waits_for_the_others_adverts() -> None:
     """With exactly as many left as a sum takes, who skipped at their first word would be ahead again, and so on."""
-    network, judge = matrix_network(replace(draw_plan(86, 4, "0.3.0"), protection=1))
+    network, judge = matrix_network(draw_plan(86, 4, "0.3.0"))
     judge.run()
     for place in judge.spared:
         ended = [event for _, event in network.peers[place].events if isinstance(event, RoundEnded)]
@@ -271,7 +269,7 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
 
 
 @pytest.mark.long_except("equivocate", "forge", "replay", "two sets")
-@pytest.mark.parametrize("lie", sorted(set(TOLD_IN_A_GROUP) - NEED_PROTECTION - {"more"}))  # It needs a lost upload.
+@pytest.mark.parametrize("lie", sorted(set(TOLD_IN_A_GROUP) - {"more"}))  # It needs a lost upload.
 def test_a_liar_costs_at_most_the_round(lie: str) -> None:
     """Never a second set of survivors, never another sum than the survivors'; `LIARS_OUTCOMES` says what it may cost.
 
@@ -279,12 +277,6 @@ def test_a_liar_costs_at_most_the_round(lie: str) -> None:
     A result that is none is noticed, and its chunk's deputy replaces it.
     """
     assert any(is_told_and_harmless(Plan(seed, 4, 0, lie=lie)) for seed in range(12))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("lie", ["equivocate", "falsify", "forge", "mute", "two sets", "withhold"])
-def test_a_liar_costs_at_most_the_round_without_protection(lie: str) -> None:
-    assert is_told_and_harmless(Plan(0, 4, 0, lie=lie, protection=1, release=OLDEST))
 
 
 @pytest.mark.long

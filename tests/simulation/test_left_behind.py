@@ -9,16 +9,16 @@ from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import Case, standard_network
 
 
-def ends(protection=4, rounds=3):
+def ends(rounds=3):
     """Three of five members restart within four seconds, after all have voted. m0 and m4 stay up."""
-    network = standard_network(Case(700224, peers=5, group=8, rounds=rounds, protection=protection, release="0.3.0"))
+    network = standard_network(Case(700224, peers=5, group=8, rounds=rounds, release="0.3.0"))
     network.run(PATIENCE)
     return [next(each for _, each in peer.events if isinstance(each, PeerFinished)) for peer in network.peers]
 
 
-@pytest.mark.parametrize(("protection", "rounds"), [(4, 3), (1, 3), (4, 2)])
-def test_members_leave_a_certified_sum_that_the_others_have_left(protection, rounds):
-    assert {(end.outcome, end.agreed) for end in ends(protection, rounds)} == {("done", True)}
+@pytest.mark.parametrize("rounds", [3, 2])
+def test_members_leave_a_certified_sum_that_the_others_have_left(rounds):
+    assert {(end.outcome, end.agreed) for end in ends(rounds)} == {("done", True)}
 
 
 def test_a_member_without_the_last_average_is_not_done(monkeypatch):

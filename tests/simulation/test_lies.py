@@ -152,9 +152,7 @@ def test_values_at_the_clip_move_the_average_no_farther_than_honest_members_coul
     """Without a limit on updates they lead the model away at once."""
     farthest = {}
     for clip_norm in (0.0, 1.0):
-        case = Case(
-            1, "none", Schedule((Lie(0.0, 3, "clip"),)), 4, 4, 3, protection=2, clip_norm=clip_norm, release="0.3.0"
-        )
+        case = Case(1, "none", Schedule((Lie(0.0, 3, "clip"),)), 4, 4, 3, clip_norm=clip_norm, release="0.3.0")
         network = standard_network(case)
         network.run(PATIENCE)
         models = [peer.adopted[-1][1] for peer in network.peers[:3]]
@@ -242,7 +240,6 @@ def adopt(check: Check, average: float, *, honest: int, settling: bool = False) 
     [
         (1.5, 1.6, 4, False, {}),  # all are honest: their mean
         (63.0, 65.0, 3, False, {}),  # the clip
-        (63.0, 65.0, 3, True, {"protection": 2}),  # the same after training
         (0.49, 0.6, 3, False, {"clip_norm": 1.0}),  # R = 1 in round 0, for a vector of four equal values
     ],
 )

@@ -209,12 +209,10 @@ def test_files_that_are_no_cases_are_refused(text: str) -> None:
         decode_case(text)
 
 
-def test_a_case_that_was_saved_without_masks_and_protection_runs_without_them() -> None:
+def test_a_case_that_was_saved_without_masks_runs_without_them() -> None:
     case = decode_case('{"case": 1, "seed": 1, "faults": null}')
-    assert case == Case(1, masked=False, protection=1, combined=False, release=OLDEST)
-    assert (
-        Failure(case, "").command() == "p2pfl replay --seed 1 --mix standard --protection 1 --no-masks --release 0.3.0"
-    )
+    assert case == Case(1, masked=False, combined=False, release=OLDEST)
+    assert Failure(case, "").command() == "p2pfl replay --seed 1 --mix standard --no-masks --release 0.3.0"
 
 
 def test_a_case_is_what_its_file_says() -> None:

@@ -44,7 +44,6 @@ WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
         "without secure aggregation, others see this member's updates",
     ),
     "averaging.colluders": (_is_lower, "fewer colluding members can learn an update, or forge an average"),
-    "averaging.protection": (_is_lower, "fewer attacks are found by proof"),
     "averaging.audit": (lambda _, after: after == "off", "sums are not checked"),
     "averaging.defense": (lambda before, _: before is not None, "the present defense against false updates ends"),
     "averaging.bounds": (

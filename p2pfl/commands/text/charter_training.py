@@ -11,7 +11,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
-from p2pfl.core.terms import WEIGHT_CLASSES, AveragingTerms
+from p2pfl.core.terms import LOW_PROTECTION, PROTECTION, WEIGHT_CLASSES, AveragingTerms
 from p2pfl.core.text import counted, size_text
 from p2pfl.crypto.masking.projections import PROJECTIONS
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
@@ -56,8 +56,8 @@ def describe_training(charter: Charter) -> Iterator[str]:
         yield f"shared    {'; '.join(fact.text for fact in shared_facts(charter))}"
     yield from _describe_algorithm(charter)
     yield from _describe_masks(averaging)
-    level = "that of the first release" if averaging.protection is None else f"{averaging.protection} of 4"
-    yield f"attacks   protection: {level}; averages are checked against {counted(averaging.colluders, 'colluder')}"
+    level = LOW_PROTECTION if averaging.has_low_protection else f"protection: {PROTECTION} of {PROTECTION}"
+    yield f"attacks   {level}; averages are checked against {counted(averaging.colluders, 'colluder')}"
     yield from describe_noise(charter)
     yield from (f"weights   {line}" for line in describe_weights(charter))
     yield f"topology  {averaging.topology}{_topology_facts(charter)}"

@@ -9,19 +9,13 @@ from collections.abc import Iterator
 
 from p2pfl.commands.common import PHASES
 from p2pfl.commands.text.change import change_line
+from p2pfl.core.terms import LOW_PROTECTION, PROTECTION
 from p2pfl.core.text import counted, elapsed_text, printable, round_text, size_text
 from p2pfl.core.total_epsilon import named
 from p2pfl.node.disk.spending import Spendings
 from p2pfl.node.monitoring.member_status import Status
 from p2pfl.node.monitoring.paths import Paths
 from p2pfl.node.monitoring.status_file import LastRound, Progress
-
-PROTECTIONS = {
-    1: "a malicious member is not detected; the next charter can have averaging.protection = 4",
-    2: "a member is excluded for a proven attack (averaging.protection = 2); with 4, also for false sums",
-    3: "a member is excluded for a proven attack (averaging.protection = 3); with 4, all kinds of sums are checked",
-}
-"""For each level of `averaging.protection` below the highest, 4, a note on the cheating that it does not catch."""
 
 
 def describe_status(status: Status, now: float, paths: Paths | None = None) -> Iterator[str]:
@@ -82,8 +76,8 @@ def _describe_charters(status: Status) -> Iterator[str]:
             yield f"problem   {status.charter_fault}"
         if charter.others_see:
             yield f"warning   {charter.others_see}"
-        if charter.has_task and charter.protection in PROTECTIONS:
-            yield f"checks    {PROTECTIONS[charter.protection]}"
+        if charter.has_task and charter.protection != PROTECTION:
+            yield f"checks    {LOW_PROTECTION}"
     for change in status.changes:
         keys_kept = set(change.record.kept)  # the members who stay in the new version with their present keys
         has_signed_with_present_key = status.member in change.signed & keys_kept

@@ -41,7 +41,7 @@ from p2pfl.core.statements.encoding import (
     message_to_sign,
 )
 from p2pfl.core.statements.enrolling import Advert, Enrollment, Ready
-from p2pfl.core.statements.kinds import ALL_KINDS, FIRST_KINDS, KINDS, Content
+from p2pfl.core.statements.kinds import ALL_KINDS, KINDS, Content
 from p2pfl.core.statements.limits import (
     DIGEST_BYTES,
     MAX_ATTEMPTS,
@@ -54,7 +54,7 @@ from p2pfl.core.statements.masking import Complaint, Deal, ReturnedShares, Revea
 from p2pfl.core.statements.summing import Acknowledged, Adopted, Commitments, Proposal, Result, SecondVote, Vote
 
 __all__ = [
-    "ALL_KINDS", "DIGEST_BYTES", "DOMAIN", "FIRST_KINDS", "KINDS", "MAX_ATTEMPTS", "MAX_BODY_BYTES",
+    "ALL_KINDS", "DIGEST_BYTES", "DOMAIN", "KINDS", "MAX_ATTEMPTS", "MAX_BODY_BYTES",
     "MAX_CHECKSUMS_BYTES", "MAX_GROUP", "MAX_KEPT_BYTES", "MAX_ROUND", "MAX_SEALED_BYTES", "MAX_SIGNATURE_BYTES",
     "Acknowledged", "Adopted", "Advert", "Challenge", "Commitments", "Complaint", "Content", "Deal", "Enrollment",
     "FalseSum", "Headers", "Mismatch", "Opening", "Products", "Projection", "Proposal", "Ready", "Recount", "Result",

@@ -66,7 +66,7 @@ class Result:
     Attributes:
         summands: names what was summed: the SHA-256 over the survivors and what each has signed of its upload of this
             chunk. So the signer cannot be blamed if an uploader has signed something else for others. Empty, and not
-            encoded, below `averaging.protection = 3` and where members never compare results with uploads.
+            encoded, where members never compare results with uploads.
     """
 
     kind: ClassVar[int] = 8

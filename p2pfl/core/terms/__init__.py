@@ -16,8 +16,10 @@ refused. Keys that a later release added default to None, so that older charters
 from p2pfl.core.terms.averaging import (
     CHANGE_CLIP,
     LARGE,
+    LOW_PROTECTION,
     MAX_IN_GROUPS,
     PROTECTION,
+    SET_PROTECTION,
     WEIGHT_CLASSES,
     AveragingTerms,
 )
@@ -29,8 +31,8 @@ from p2pfl.core.terms.training import MAX_WITH_PATIENCE, NOT_FOR_PEERS, Training
 from p2pfl.core.topology_names import Topology
 
 __all__ = [
-    "ABSENT", "CHANGE_CLIP", "LARGE", "MAX_EPSILON", "MAX_IN_GROUPS", "MAX_WITH_PATIENCE", "NOT_FOR_PEERS",
-    "PROTECTION", "SEEDS", "TABULAR_3", "WEIGHT_CLASSES", "AveragingTerms", "Deadlines", "ExampleTerms", "ModelTerms",
-    "Names", "PrivacyTerms", "SecurityTerms", "Sha256", "SharedMetric", "SharedTerms", "SharedValue", "TaskTerms",
-    "Topology", "TrainingTerms",
+    "ABSENT", "CHANGE_CLIP", "LARGE", "LOW_PROTECTION", "MAX_EPSILON", "MAX_IN_GROUPS", "MAX_WITH_PATIENCE",
+    "NOT_FOR_PEERS", "PROTECTION", "SEEDS", "SET_PROTECTION", "TABULAR_3", "WEIGHT_CLASSES", "AveragingTerms",
+    "Deadlines", "ExampleTerms", "ModelTerms", "Names", "PrivacyTerms", "SecurityTerms", "Sha256", "SharedMetric",
+    "SharedTerms", "SharedValue", "TaskTerms", "Topology", "TrainingTerms",
 ]  # fmt: skip

@@ -16,7 +16,10 @@ WEIGHT_CLASSES = 4
 """The `averaging.weight_classes` of new charters. Rounding a member's weight to one of 4 values reveals 2 bits about
 its number of samples, and changes the weight by at most 12%."""
 PROTECTION: Literal[4] = 4
-"""The `averaging.protection` of new charters: the highest level."""
+"""The `averaging.protection` that peers run. Stored charters may have a lower level, or none."""
+LOW_PROTECTION = f"averaging.protection is below {PROTECTION}, the only level that this release runs"
+SET_PROTECTION = f"{LOW_PROTECTION}; set it to {PROTECTION}"
+"""The refusal of a draft or scenario."""
 LARGE = 16
 """A new charter with at least so many members gets `averaging.combine_groups`."""
 MAX_IN_GROUPS = 256
@@ -88,11 +91,9 @@ class AveragingTerms(Settings):
             divides the traffic by that number. None to average the whole model in each round.
         parts: the same with a fixed cycle of parts.
         audit: whether random inner products check each sum before anybody adopts it; without secure aggregation, only
-            in groups and with `protection = 4`.
-        protection: which protections against malicious (Byzantine) members are in force. 2: such members are found by
-            proof and excluded, and the last average is checked like all others. 3: also those that sign false sums. 4:
-            sums of stars and sums without secure aggregation are checked, too, and members with different last averages
-            end with their median. None for none of these.
+            in groups.
+        protection: the version of the protocol against malicious (Byzantine) members. It must be 4, as in each new
+            draft. A stored charter with a lower level, or with none, opens and exports, but does not train.
         defense: the defense against poisoning. `group-median` lets each group announce its average to all members, and
             all take the median of each value over the groups. With `norm-check` members prove that no update is longer
             than `training.clip_norm`. None: each group takes its own average, and updates can have any length.
@@ -181,9 +182,9 @@ class AveragingTerms(Settings):
         return self.topology != "groups"
 
     @property
-    def can_combine(self) -> bool:
-        """Whether the other settings allow `combine_groups`."""
-        return not self.is_graph and self.protection == PROTECTION
+    def has_low_protection(self) -> bool:
+        """Whether these terms are of a protocol that peers no longer run."""
+        return self.protection != PROTECTION
 
     @property
     def can_fill_stars(self) -> bool:

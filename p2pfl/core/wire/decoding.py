@@ -13,7 +13,6 @@ from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import (
     ALL_KINDS,
-    FIRST_KINDS,
     KINDS,
     MAX_ATTEMPTS,
     MAX_GROUP,
@@ -204,9 +203,8 @@ def _activity(optional: Sequence[object]) -> Activity | None:
 def _have_masks(values: list[object]) -> tuple[int, ...]:
     """Return the bit masks by which a `Have` says which statements its sender has."""
     masks = tuple(integer("mask", mask, 2**MAX_GROUP - 1) for mask in values)
-    # Which kinds of statements members sign depends on the charter's protection. There are three such lists.
-    if len(masks) not in (len(FIRST_KINDS), len(KINDS), len(ALL_KINDS)):
-        needed = f"{len(FIRST_KINDS)}, {len(KINDS)} or {len(ALL_KINDS)} masks, one for each kind of statement"
+    if len(masks) not in (len(KINDS), len(ALL_KINDS)):
+        needed = f"{len(KINDS)} or {len(ALL_KINDS)} masks, one for each kind of statement"
         raise Malformed(f"a Have needs {needed}, got {len(masks)}")
     return masks
 

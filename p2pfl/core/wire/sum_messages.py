@@ -53,10 +53,9 @@ class Part(IntEnum):
         RESULT: the sum of a chunk.
         AVERAGE: a whole average, for a member that has missed rounds and catches up.
         ANNOUNCED: the average that a group announces to the other groups, with `averaging.defense`.
-        SUMMANDS: all uploads of a chunk in the clear, with which the receiver can recompute the chunk's result
-            (`averaging.protection = 4`). In a star, the center shows one masked upload at a time; `chunk` is then the
-            uploader's number in the session.
-        FORWARDED: an upload that is passed on by a third member, not by its uploader (`averaging.protection = 4`); see
+        SUMMANDS: all uploads of a chunk in the clear, with which the receiver can recompute the chunk's result. In a
+            star, the center shows one masked upload at a time; `chunk` is then the uploader's number in the session.
+        FORWARDED: an upload that is passed on by a third member, not by its uploader; see
             `p2pfl.gossip.round.stages.forward`.
     """
 

@@ -155,14 +155,14 @@ class Contributor:
         """
         state = self._state
         base = state.carried.base
-        agrees_on_base = session.terms.after_training  # False in the two cases below, though training is over there too
+        agrees_on_base = session.terms.after_training  # False on a graph, though training is over there too
         if agrees_on_base:
             is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
             if is_masked_round and state.round > 0:  # Cut off what is beyond the sum's range, as in `_contribute`.
                 base, _ = self._bounds.sendable(base)
             session.trained(base, now)
             return
-        # On an overlay graph, and with `averaging.protection = 1`, members average the base plus the update instead.
+        # On an overlay graph, members average the base plus the update instead.
         # But if the charter asks for masks, the update stays out, because these rounds need not hide it.
         if state.masks is not None:
             session.trained(base, now)

@@ -4,7 +4,6 @@ A goodbye could be a lie, so it needs evidence. Once a member has sent a proof, 
 
 - If all members average in one group, the member's own signed `Adopted` statement is enough.
 - With a committee, a proof is needed.
-- The protocol of the first release has no `Adopted`. There it is enough that the member is in the sum.
 
 A goodbye can arrive on a new link before that link is up at the receiver, which then forgets it. So the receiver may
 wait twice `deadlines.round` for a member that has left. On an overlay without masks, that can cost a round's deadline.
@@ -199,10 +198,7 @@ class Holders:
         # `left_after` is the last round that the member takes part in, according to its goodbye.
         if member.left_after is None or member.left_after < common.round:
             return False
-        has_sent_proof = place in self._proofs
-        if not has_sent_proof and not self._plan.guards.signs_adoption:  # The first release has no other evidence.
-            return place in common.survivors
-        if not has_sent_proof:  # Then it must have signed that it adopted the same results.
+        if place not in self._proofs:  # Then it must have signed that it adopted the same results.
             adopted = self._adopted.get(place)
             return adopted is not None and (adopted.session, adopted.results) == (common.session, common.results)
         proved = self._proofs[place]

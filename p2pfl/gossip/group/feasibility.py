@@ -35,8 +35,8 @@ MAX_COSINE = 0.25
 """The most that the proofs of length may reveal of an update, as the cosine that `revealed_cosine` returns. A guess:
 for comparison, the plain sum of eight updates already has a cosine of 0.35 to each of them."""
 NO_LAST_SUM = (
-    "averaging.last_sum needs a graph with secure aggregation, averaging.protection = 4 and deadlines.training; set "
-    "them, or set last_sum to false"
+    "averaging.last_sum needs a graph with secure aggregation and deadlines.training; set them, or set last_sum to "
+    "false"
 )
 
 

@@ -61,8 +61,7 @@ class FirstStatistics:
         # In the first rounds, all members measure. Later, some may have an average already, and train instead. Then
         # measuring is safe only if the round takes a vector into its sum just with enough others of the same base.
         is_among_first_rounds = terms.round < plan.all_member_rounds
-        checks_bases = terms.may_stop and terms.guards.ends_together  # as in `AnonymitySets.of`
-        do_enough_measure = is_among_first_rounds or checks_bases
+        do_enough_measure = is_among_first_rounds or terms.may_stop  # See `AnonymitySets.of`.
         # If every sum needs all members, a second sum has the same ones and shows nothing new.
         needs_all = len(plan.roster) <= plan.min_survivors
         return do_enough_measure and (needs_all or not self.is_spent)

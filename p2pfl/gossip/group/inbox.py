@@ -276,7 +276,7 @@ def _on_proof(state: GroupState, place: int, proof: Proof, now: Seconds) -> list
     if (state.plan.has_median or state.plan.combines) and not proof.statements:
         state.median.fetcher.on_proof(place, proof)
         return []
-    if state.plan.guards.proves_lies and is_accusation(proof.statements):
+    if is_accusation(proof.statements):
         return _on_accusation(state, place, proof, now)
     was_announcement = state.median.fetcher.on_proof(place, proof)
     if was_announcement:

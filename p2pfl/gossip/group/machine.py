@@ -585,10 +585,6 @@ class GroupMachine:
             return [StatementMessage(plan.charter, adoption.content.round, adoption)]
         if common is None or not common.proof:
             return []
-        # Under charters of p2pfl's first release nobody signs an adoption. There, a member whose update is in the sum
-        # (a survivor) needs no evidence.
-        if not plan.guards.signs_adoption and plan.me in common.survivors:
-            return []
         return [Proof(plan.charter, common.round, common.proof)]
 
     def _remind_of_final_average(self) -> list[Effect]:
@@ -598,7 +594,7 @@ class GroupMachine:
         """
         plan = self._plan
         common = self._state.ending.common
-        if common is None or not common.proof or not plan.guards.signs_adoption:
+        if common is None or not common.proof:
             return []
         staying = {who for who in self._state.members.linked() if self._state.members[who].left_after is None}
         to_remind = staying - self._reminded

@@ -16,7 +16,6 @@ from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.guards import Guards, guards_of
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import Deadlines
@@ -96,7 +95,6 @@ class GroupPlan:
         tail_length: how many values at the vector's end belong to one round only. These values stay as they are
             when an update is moved to a newer base.
         max_step: the largest L2 norm by which a round's local steps move the vector; 0 if nothing limits it.
-        protection: the level of protection against dishonest members, from 1; see `guards`.
         has_median: whether the charter asks for the median over all groups' averages.
         gather: seconds after which this peer starts without absent members, if that is before `deadlines.start`.
         start_timeout: seconds to wait for all before round 0, in place of `deadlines.training`.
@@ -136,7 +134,6 @@ class GroupPlan:
     charter_rounds: int = 0
     tail_length: int = 0
     max_step: float = 0.0
-    protection: int = 1
     has_median: bool = False
     gather: float = float("inf")
     parts: int = 1
@@ -195,7 +192,6 @@ class GroupPlan:
             cohorts=drawn_cohorts,
             graph=graph,
             min_weight=min_weight(averaging),
-            protection=averaging.protection or 1,
             has_median=averaging.defense == "group-median",
             parts=averaging.random_parts or averaging.parts or 1,
             draws_parts=averaging.random_parts is not None,
@@ -212,14 +208,9 @@ class GroupPlan:
         )
 
     @property
-    def guards(self) -> Guards:
-        """The protections that the level `protection` turns on, one flag for each."""
-        return guards_of(self.protection)
-
-    @property
     def checks_all(self) -> bool:
         """Whether unmasked sums and those of stars are checked, too. They are not if no member is expected to lie."""
-        return self.guards.checks_all and self.is_audited and self.colluders > 0
+        return self.is_audited and self.colluders > 0
 
     @cached_property
     def neighbors(self) -> tuple[int, ...]:
@@ -398,8 +389,7 @@ class GroupPlan:
         liar could add a false one. With medians, all have the same base anyway.
         """
         fits_one_group = len(self.roster) <= MAX_GROUP
-        is_wanted = self.guards.ends_together and not self.has_median
-        return is_wanted and fits_one_group and self._is_last_with_training(round)
+        return not self.has_median and fits_one_group and self._is_last_with_training(round)
 
     def masks_in(self, round: Round, masks: MaskTerms | None) -> MaskTerms | None:
         """Return how vectors are masked in a round, given the charter's `masks`. In both, None means no masks."""
@@ -412,9 +402,8 @@ class GroupPlan:
         if round < self.closing_round:  # A spare join sums the stars' averages, which have had their noise.
             return masks.for_whole_models().without_noise()
         # After training, members average their bases, which are no secret and need no masks. But without
-        # `checks_all` only a masked sum can be checked, so the masks stay if this sum is to be checked.
-        is_checked_only_under_masks = self.guards.checks_final_sums and not self.checks_all
-        return masks.for_whole_models().without_noise() if is_checked_only_under_masks else None
+        # `checks_all` only a masked sum can be checked, so the masks then stay.
+        return None if self.checks_all else masks.for_whole_models().without_noise()
 
     def _needs_whole_models(self, round: Round, masks: MaskTerms) -> bool:
         """Return whether a round sums whole models, even if the charter sums changes from the base."""
@@ -467,10 +456,9 @@ class GroupPlan:
             patience=self.deadlines.round,
             center=center,
             min_weight=self.min_weight,
-            protection=self.protection,
-            leader_seed=self.beacon if self.guards.draws_lots else b"",
+            leader_seed=self.beacon,
             max_update=self.max_step if self.are_measured and self._is_ordinary(round) else 0.0,
-            after_training=self.guards.ends_together and self.is_group(round) and round >= self.closing_round,
+            after_training=self.is_group(round) and round >= self.closing_round,
             checks_all=self.checks_all,
             may_stop=self.stops_together and self._is_ordinary(round),
             training_timeout=self.training_timeout(round),

@@ -441,8 +441,8 @@ class _RunningRound:
         if session.terms.after_training:  # Such a session decides by itself how long to wait for those that have left.
             session.is_deserted = is_deserted
         else:
-            # On a graph, and under charters of the first release, the sessions after training are ordinary ones. These
-            # have no such wait, so a deserted one counts as lacking members.
+            # On a graph, the sessions after training are ordinary ones. These have no such wait, so a deserted one
+            # counts as lacking members.
             session.is_deserted = False
             lacks_members = lacks_members or is_deserted
         has_sent_update = session.spent  # Then the others may need this peer to finish their sum.

@@ -128,7 +128,7 @@ class Sessions:
         # Absent members are not to blame if this peer sat the round out, or if the round was *cut short*: it ended
         # without a sum before this peer itself was ready.
         is_cut_short = session.survivors is None and not session.took_part(me)
-        # The latter excuses them only where uploads are forwarded: in groups, from `averaging.protection = 4` on.
+        # The latter excuses them only where uploads are forwarded, which is in groups.
         is_absence_excused = has_sat_out or (is_cut_short and session.terms.forwards)
         for who in session.terms.group:
             if who == me:

@@ -125,8 +125,7 @@ class StarPace:
 
     def _have_too_many_leaves_left(self, terms: RoundConfig) -> bool:
         """Return whether this peer is a center, and so many of its leaves are in later rounds that no sum can begin."""
-        has_rule = terms.guards.keeps_step  # Charters have this rule from protection level 4 on.
-        if not has_rule or terms.center != terms.me:
+        if terms.center != terms.me:
             return False
         remaining = [who for who in terms.group if who == terms.me or self._members[who].claim <= terms.round]
         return len(remaining) < len(terms.group) and not terms.may_begin(remaining)

@@ -170,7 +170,7 @@ class Suspensions:
         plan = self._plan
         # A group may be a star, whose center sums for the other members, its leaves. Only the center judges such a sum.
         is_leaf = session.terms.center not in (None, plan.me)
-        if not plan.guards.suspends_for_losses or is_leaf or session.survivors is None:
+        if is_leaf or session.survivors is None:
             return []
         # A far average points to a survivor's update only if the sum was checked. Otherwise a member that summed a
         # chunk could have falsified it. And the median of several groups' averages is not this group's sum at all.
@@ -216,7 +216,7 @@ class Standstill:
     def suspended(self, terms: RoundConfig) -> int | None:
         """Return the member that is suspended in the round that `terms` describe; None if there is none."""
         has_missed_a_round = terms.round != self._next_round
-        if not terms.guards.suspends_for_failures or has_missed_a_round:
+        if has_missed_a_round:
             return None
         is_star = terms.center is not None  # In a star, one member sums for its neighbors.
         has_all_members = not is_star and len(terms.group) == len(terms.roster)

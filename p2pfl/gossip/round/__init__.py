@@ -18,7 +18,6 @@ the server's work, as in an all-reduce, and check each other. docs/design/protoc
     star         a group whose center sums the whole vector as one chunk, and relays for the others, its leaves
     here         a member that has just given a sign of life
     stage        a step of the protocol. As a duration, one `Timeouts.step_timeout`
-    guards       the defenses against malicious members ("liars") that the charter turns on; older ones have fewer
 
 In the code, `terms` is the `RoundConfig`, and `holdings` the session's `ChunkStore`. Each subpackage has further words.
 """

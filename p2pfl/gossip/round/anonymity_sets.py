@@ -36,7 +36,7 @@ class AnonymitySets:
         held = statements.of(Advert, enrolled.attempt)
         adverts = {who: held[who] for who in enrolled.members if who in held}
         sets: tuple[frozenset[int], ...] = ()
-        if terms.may_stop and terms.guards.ends_together:
+        if terms.may_stop:
             by_base: dict[bytes, set[int]] = {}
             for who, advert in adverts.items():
                 by_base.setdefault(advert.base, set()).add(who)

@@ -128,7 +128,7 @@ class Context:
     @property
     def is_recounted(self) -> bool:
         """Whether members of a group, not a star, compare a result with the uploads if checksums leave it open."""
-        return self.is_checked and self.terms.guards.recounts and self.terms.center is None
+        return self.is_checked and self.terms.center is None
 
     @property
     def are_uploads_shown(self) -> bool:
@@ -138,12 +138,12 @@ class Context:
     @property
     def are_headers_signed(self) -> bool:
         """Whether members sign the masked headers of their chunks, so that a wrong one is found."""
-        return self.masks is not None and self.terms.guards.proves_lies
+        return self.masks is not None
 
     @property
     def remembers_unready(self) -> bool:
         """Whether sessions leave out `suspended.unready`, the member that has kept earlier ones from beginning."""
-        return self.masks is not None and self.terms.guards.suspends_for_failures and not self.terms.after_training
+        return self.masks is not None and not self.terms.after_training
 
     @property
     def base_name(self) -> bytes | None:

@@ -101,8 +101,8 @@ class Enrolled:
             min_weight=terms.min_weight,
             base=self.base,
             ranges=self.masks.ranges if self.base else 0,  # Only changes are scaled by ranges.
-            # If false sums can be proven, values out of range are clipped, so that the check can find their sender.
-            cuts_off=terms.guards.proves_false_sums and self.masks.audit,
+            # If sums are checked, values out of range are clipped, so that the check can find their sender.
+            cuts_off=self.masks.audit,
             halves=self.masks.halves if self.base else None,
         )
 

@@ -133,7 +133,7 @@ def _causes_of_loss(context: Context, holdings: ChunkStore) -> set[int]:
     """
     terms = context.terms
     lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results.decoded]
-    if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
+    if not lost or not holdings.is_member:
         return set()
     survivors = set(holdings.survivors)
     # A group can also be a star, in which one member, the center, sums the whole vectors of the others, its leaves.
@@ -192,7 +192,7 @@ def _causes_of_lost_chunks(context: Context, holdings: ChunkStore, survivors: se
 def _causes_in_star(context: Context, holdings: ChunkStore, leaves: set[int]) -> set[int]:
     """Return the leaves that may have spoiled the sum of this peer, their center, which knows that its sum is right."""
     if not context.terms.checks_all:
-        # With the older protections, only the leaves' checksums test the sum. If they refuted it, any may be false.
+        # Without `checks_all`, only the leaves' checksums test the sum. If they refuted it, any may be false.
         was_refuted_by_checksums = any(not each.is_unchecked for each in holdings.results.refuted.values())
         return leaves if was_refuted_by_checksums else set()
     # Each leaf must sign these three statements in this order. Blame the leaves that were the first to fall silent.

@@ -111,7 +111,7 @@ def convict_equivocator(context: Context, statement: Statement) -> None:
     content = statement.content
     signer = statement.signer
     kinds = signed_once(context.terms, is_masked=context.masks is not None)
-    if not context.terms.guards.proves_lies or not isinstance(content, kinds) or signer in context.convictions:
+    if not isinstance(content, kinds) or signer in context.convictions:
         return
     if isinstance(content, Advert | Enrollment):  # These have no session.
         return

@@ -5,7 +5,7 @@ The proof is a list of statements of one session:
 1. the `Enrollment`;
 2. equal `Vote`s of three quarters of its members;
 3. for each chunk a `Result`, signed by one of its holders;
-4. with `averaging.protection`, `Adopted` of more members than may collude: they have taken these results as the model.
+4. `Adopted` of more members than may collude: they have taken these results as the model.
 
 For a common base after training, the whole proof is `Adopted` of three quarters of the group. A comment above a check
 names the attack that it prevents.
@@ -45,8 +45,6 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
     ]
     results = statements.signed(Result, enrolled.id)
     proof = (*of_session[:1], *equal_votes[: threshold(len(members))], *results.values())
-    if not terms.guards.signs_adoption:
-        return proof
     digests = [content_as(Result, results[chunk]).digest for chunk in sorted(results)]
     signed = adopters(statements, enrolled.id, results_digest(digests))
     adopted = [each for each in signed if each.signer in members][: terms.colluders + 1]
@@ -86,8 +84,7 @@ def verified_release(
     if certificate is None or len(signed.digests) != chunk_count:
         raise Malformed("sent an average that is not certified")
     digests = tuple(signed.digests[chunk] for chunk in range(chunk_count))
-    if terms.guards.signs_adoption:
-        _verify_adoption(terms, digests, signed.adopted)
+    _verify_adoption(terms, digests, signed.adopted)
     proof = tuple(statements)
     return Released(first.round, enrolled.id, members, certificate.survivors, digests, enrolled.format, proof)
 

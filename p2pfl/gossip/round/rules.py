@@ -6,19 +6,10 @@ In formulas, n counts the members, T the votes needed, and c the colluders.
 import hashlib
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from functools import cache
 
 from p2pfl.core.canonical import Value, canonical
-from p2pfl.core.guards import Guards, guards_of
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.statements import (
-    ALL_KINDS,
-    FIRST_KINDS,
-    KINDS,
-    Complaint,
-    Content,
-    FalseSum,
-)
+from p2pfl.core.statements import ALL_KINDS, KINDS, Content
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.quorum import Quorum
 
@@ -50,25 +41,6 @@ def tolerates(members: int, colluders: int) -> bool:
     return members >= min_masked(colluders) and max_colluders(members) >= colluders
 
 
-@cache
-def _kinds(guards: Guards, *, are_measured: bool) -> tuple[type[Content], ...]:
-    """Return the kinds of statements that members sign in a round.
-
-    Their order matters: a `Have`, the message in which a peer lists the statements that it holds, has one bit mask for
-    each kind, in this order. The three lists are in `core/statements/`, and each begins with the one before it:
-
-        FIRST_KINDS   what a sum needs in any case
-        KINDS         also what members need to prove a lie, and to sum again without the liar
-        ALL_KINDS     also what they need to prove the length of their updates, if these `are_measured`
-    """
-    kinds: tuple[type[Content], ...] = FIRST_KINDS
-    if guards.proves_lies:
-        kinds = ALL_KINDS if are_measured else KINDS
-    # Where false sums are proven, `FalseSum` takes the place of `Complaint`, so that a `Have` keeps its format.
-    # A complaint needs no bit mask, because it is sent only inside a proof.
-    return tuple(FalseSum if kind is Complaint and guards.proves_false_sums else kind for kind in kinds)
-
-
 @dataclass(frozen=True, slots=True)
 class RoundConfig:
     """What the charter fixes for one group in one round.
@@ -86,11 +58,9 @@ class RoundConfig:
         center: in a star, the member that has a link to every other one and sums alone; None in a group, where each
             member sums a chunk.
         min_weight: the smallest weight that a member may have, in units of 1 / WEIGHT_ONE.
-        protection: which protections against dishonest members are in force; see `AveragingTerms`.
-        leader_seed: the common random value from which the order of leaders is drawn; see `leader_rank`. Empty in
-            charters of the first release, which use the charter's hash, although the last to join can influence that.
+        leader_seed: the common random value from which the order of leaders is drawn; see `leader_rank`.
         after_training: whether training is over, and the round only serves to give all members the same base. If their
-            bases are equal already, they skip the sum. Always False under the protections of the first release.
+            bases are equal already, they skip the sum.
         max_update: the largest L2 norm of a member's update, if the members prove that theirs is not longer; else 0.
         checks_all: whether unmasked sums and those of a star's center are checked, too. Masked sums in groups are
             checked without this.
@@ -115,13 +85,12 @@ class RoundConfig:
     min_survivors: int
     parameters: int
     patience: float
+    leader_seed: bytes
+    checks_all: bool
     center: int | None = None
     min_weight: int = WEIGHT_ONE
-    protection: int = 1
-    leader_seed: bytes = b""
     after_training: bool = False
     max_update: float = 0.0
-    checks_all: bool = False
     may_stop: bool = False
     training_timeout: float = 0.0
     reconnect: float = 0.0
@@ -131,11 +100,6 @@ class RoundConfig:
     has_corrections: bool = False
     must_open: bool = False
     quorum: Quorum = field(default_factory=Quorum, compare=False)
-
-    @property
-    def guards(self) -> Guards:
-        """What `protection` turns on."""
-        return guards_of(self.protection)
 
     @property
     def takes_median(self) -> bool:
@@ -148,12 +112,12 @@ class RoundConfig:
     @property
     def forwards(self) -> bool:
         """Whether a third member fetches a chunk that an aggregator has not received; see `stages/forward.py`."""
-        return self.guards.forwards and self.center is None
+        return self.center is None
 
     @property
     def kinds(self) -> tuple[type[Content], ...]:
-        """The kinds of statements that members sign."""
-        return _kinds(self.guards, are_measured=bool(self.max_update))
+        """The kinds of statements that members sign, in the order of the bit masks in a `Have`."""
+        return ALL_KINDS if self.max_update else KINDS
 
     def allows(self, members: Collection[int]) -> bool:
         """Return whether the charter allows a session of these members."""
@@ -188,5 +152,5 @@ class RoundConfig:
         """
         if place == self.center:
             return b""
-        values: list[Value] = [self.leader_seed or self.charter, self.round, about, place]
+        values: list[Value] = [self.leader_seed, self.round, about, place]
         return hashlib.sha256(canonical(values)).digest()

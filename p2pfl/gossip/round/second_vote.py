@@ -48,8 +48,6 @@ def certificate_of(context: Context, enrolled: Enrolled, *, is_member: bool) -> 
             vote only if it has the proof against each member that this vote drops.
     """
     first = Certificate.find(enrolled, context.statements.of(Vote, enrolled.id))
-    if not context.terms.guards.proves_lies:
-        return first
     second = Certificate.find(enrolled, context.statements.of(SecondVote, enrolled.id))
     if second is None:
         return first

@@ -114,7 +114,7 @@ class SessionStages:
     def _may_be_replaced(self, certificate: Certificate) -> bool:
         """Return whether the survivors may still vote to go on without one of them, because nothing is summed yet."""
         has_summed = bool(self.holdings.summing or self.holdings.results.decoded)
-        return self._context.terms.guards.proves_lies and not certificate.is_second and not has_summed
+        return not certificate.is_second and not has_summed
 
     def refusal(self, sender: int, chunk: Chunk) -> str | None:
         """Return why a payload that a member offers is refused; None to accept it.
@@ -298,7 +298,7 @@ class Summation:
         check: checks the results by checksums.
         recount: compares results with the uploads; None unless checksums leave doubts.
         lengths: checks the lengths of the updates; None where these are not proven.
-        adoption: exchanges signatures on the accepted results; None under charters without such signatures.
+        adoption: exchanges signatures on the accepted results; None until the survivors are certified.
     """
 
     def __init__(self, holdings: ChunkStore, upload: Upload, secrets: Secrets | None) -> None:
@@ -341,9 +341,8 @@ class Summation:
 
     def _accept_vouched_results(self) -> None:
         """Accept the results that this peer cannot check itself, if more members than may collude vouch for them."""
-        if self.context.terms.guards.signs_adoption:
-            self.adoption = self.adoption or Adoption(self.context, self.holdings, self.check.rulings)
-            self.adoption.settle()
+        self.adoption = self.adoption or Adoption(self.context, self.holdings, self.check.rulings)
+        self.adoption.settle()
 
     def _start_length_check(self, certificate: Certificate) -> None:
         """Make the stage `lengths`, if this session has one and it does not exist yet."""
@@ -373,7 +372,7 @@ class Summation:
         if self._unmask is None or self._secrets is None:
             return []
         effects = self._unmask.advance(voted)
-        if self._unmask.masks is not None and self.context.are_headers_signed:
+        if self._unmask.masks is not None:
             self._headers = self._headers or HeaderCheck(self.context, certificate, self._secrets)
             effects = effects + self._headers.advance(self._unmask.masks)
         return effects

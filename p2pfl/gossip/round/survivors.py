@@ -70,7 +70,7 @@ def largest(
     alive: frozenset[int],
     anonymity_sets: AnonymitySets = ANY_BASES,
     *,
-    lot: Callable[[int], bytes] | None = None,
+    lot: Callable[[int], bytes],
     withholders: Collection[int] = (),
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Choose the acknowledgements to use, for the greatest `_Merit`. At most a quarter of the aggregators is left out.
@@ -85,7 +85,7 @@ def largest(
         alive: the members that have just given a sign of life.
         anonymity_sets: see `shared`.
         lot: breaks ties between equally good lists to leave out: the one whose aggregator sorts first by this key goes.
-            No member may be able to influence the key. Without it, the shortest list goes.
+            No member may be able to influence the key.
         withholders: members that this peer has itself seen to withhold an upload.
 
     Returns:
@@ -113,7 +113,7 @@ def largest(
     best = merit(chosen)
     # Leave out one acknowledgement after the other, as long as that makes the choice better.
     while len(chosen) > threshold(len(aggregators)):
-        order = sorted(chosen, key=lot) if lot else sorted(chosen, key=lambda who: (len(lists[who]), who))
+        order = sorted(chosen, key=lot)
         choices = [[who for who in chosen if who != left_out] for left_out in order]
         merits = [merit(each) for each in choices]
         if max(merits) <= best:

@@ -117,16 +117,12 @@ NEEDS: Mapping[str, tuple[Need, ...]] = {
     "averaging.alpha_min": (_WEIGHTS,),
     "averaging.weight_classes": (_WEIGHTS,),
     "averaging.audit": (Need("groups, stars or the engine simnet", _has_group_protocol),),
-    "averaging.protection": (_PROTOCOL,),
     "averaging.stars": (
         Need("masks on a graph with gaps between its stars", lambda run: run.averaging.can_fill_stars),
     ),
     "averaging.last_sum": (
         _STARS,
-        Need(
-            "averaging.protection = 4 and deadlines.training",
-            lambda run: run.has_last_sum or not run.averaging.last_sum,
-        ),
+        Need("deadlines.training", lambda run: run.has_last_sum or not run.averaging.last_sum),
     ),
     "averaging.join": (
         _STARS,

@@ -21,7 +21,7 @@ from p2pfl.core.charter import check_name
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.core.statements import MAX_GROUP
-from p2pfl.core.terms import MAX_IN_GROUPS, PROTECTION, SecurityTerms
+from p2pfl.core.terms import MAX_IN_GROUPS, SecurityTerms
 from p2pfl.core.terms.averaging import join_round
 from p2pfl.gossip.round.rules import MIN_MASKED, tolerates
 from p2pfl.lab.settings.given_graph import graph_from, graphs_as_text
@@ -323,7 +323,7 @@ class Scenario(Settings):
         """Whether peers average in stars, and at the end all in one sum, as under a new charter."""
         terms = self.averaging
         waits = self.deadlines is None or self.deadlines.training != 0
-        is_possible = waits and terms.protection in (None, PROTECTION) and self.peers <= MAX_GROUP
+        is_possible = waits and self.peers <= MAX_GROUP
         is_wanted = terms.has_stars and terms.last_sum is not False
         return is_wanted and is_possible and tolerates(self.peers, terms.star_colluders)
 

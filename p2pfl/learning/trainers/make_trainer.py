@@ -17,7 +17,6 @@ from p2pfl.core.algorithm_traits import TRAITS, traits_of
 from p2pfl.core.conflicts import Refused, refusal_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.features import RECORD_DP, SCRIPT_DP
-from p2pfl.core.guards import guards_of
 from p2pfl.core.sketch import sketch
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.algorithms import Algorithm
@@ -148,7 +147,7 @@ def make_trainer(
         "device": device,
         "clock": clock,
         "algorithm": algorithm,
-        "has_alarm": guards_of(averaging.protection).alarms,
+        "has_alarm": averaging.protection is not None,  # Stored checkpoints of a charter without it lack the alarm.
         "sums": sums,
     }
     if example_noise is not None:

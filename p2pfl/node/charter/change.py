@@ -11,6 +11,7 @@ from typing import Any
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.settings import validate
+from p2pfl.core.terms import PROTECTION
 from p2pfl.crypto.charter.succession import continues, draft_id, kept_keys
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.change_record import Change
@@ -69,6 +70,8 @@ def draft_change(
         "salts": {},
         **terms,
     }
+    if isinstance(present, Charter):  # It may have a level that no longer runs.
+        values["averaging"] |= {"protection": PROTECTION}
     if rounds is not None:
         values["training"] |= {"rounds": rounds}
         # If the privacy noise is the least that the budget allows, more rounds need more noise. Fewer rounds keep the

@@ -8,9 +8,10 @@ from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.conflicts import without_effect
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.features import TRAINED_ONLY
 from p2pfl.core.settings import validate
-from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES
+from p2pfl.core.terms import ABSENT, PROTECTION, SET_PROTECTION, WEIGHT_CLASSES
 from p2pfl.learning.task import Task
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.default_bounds import with_bounds
@@ -34,7 +35,10 @@ def new_draft(values: Mapping[str, Any], where: str) -> Charter:
         # `weight_classes` has no effect on equal weights. It is set in case `weights = "samples"` is chosen later.
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **values.get("averaging", {})},
     }
-    return validate(Charter, completed, where)
+    draft = validate(Charter, completed, where)
+    if draft.averaging.has_low_protection:
+        raise InvalidConfig(f"{where}: {SET_PROTECTION}")
+    return draft
 
 
 def with_defaults(

@@ -8,6 +8,7 @@ from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.sketch import can_stop
+from p2pfl.core.terms import SET_PROTECTION
 from p2pfl.node.charter.default_stars import with_filled_stars, with_join, with_last_sum
 from p2pfl.node.charter.noise_terms import has_least_noise, with_least_noise
 
@@ -46,6 +47,8 @@ def with_settings(
     if isinstance(draft, Charter) and has_least_noise(draft) and not is_set("privacy.examples.noise"):
         changed = with_least_noise(changed)
     result = validate(type(draft), changed, "draft")
+    if isinstance(result, Charter) and result.averaging.has_low_protection:
+        raise InvalidConfig(f"draft: {SET_PROTECTION}")
     if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.stars"):
         has_other_draw = result.averaging.can_fill_stars != draft.averaging.can_fill_stars
         # The members of an existing charter may run an older release, so its next version gets no new key unasked.

@@ -15,6 +15,7 @@ from pathlib import Path
 from p2pfl.core.charter import AnyCharter, BaseCharter, Charter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
+from p2pfl.core.terms import PROTECTION
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.beacon import drawn_from, has_revealed
 from p2pfl.crypto.charter.signing import member_faults
@@ -122,6 +123,7 @@ def next_version(charter: Charter, without: Collection[str] = (), rounds: int | 
         values["invited"] = [name for name in charter.invited if name not in without]
     if rounds is not None:
         values["training"]["rounds"] = rounds
+    values["averaging"]["protection"] = PROTECTION  # The present version may have a level that no longer runs.
     values |= {"version": charter.version + 1, "continues": None, "signatures": {}, "salts": {}}
     return validate(Charter, values, "draft")
 

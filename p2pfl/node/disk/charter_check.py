@@ -15,7 +15,8 @@ from safetensors import SafetensorError, safe_open
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.conflicts import Refused, refusal_of
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import ModelTerms, TaskTerms
+from p2pfl.core.terms import SET_PROTECTION, ModelTerms, TaskTerms
+from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.store import sha256_of
@@ -63,6 +64,8 @@ def terms_faults(path: Path, charter: BaseCharter, *, may_run_code: bool) -> lis
     faults = [*topology_faults(charter), *_seed_faults(path, charter)]
     if refusal := refusal_of(charter, Refused.SIGNING):
         faults.append(refusal)
+    if charter.averaging.has_low_protection and charter_faults(charter):  # One that is in force still verifies.
+        faults.append(SET_PROTECTION)
     if charter.task.source not in BUILT_IN and not may_run_code:
         return [*faults, *_hash_faults(path, charter)]
     if not _has_conditions_on_model(charter) and _is_model_made_for_task(path, charter.task, charter.model):

@@ -10,6 +10,7 @@ from pathlib import Path
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.extras import TORCH
+from p2pfl.core.terms import LOW_PROTECTION
 from p2pfl.core.text import quoted
 from p2pfl.crypto import loops
 from p2pfl.crypto.charter.signing import charter_faults, member_faults
@@ -20,10 +21,11 @@ from p2pfl.node.charter.membership import has_signed, own_membership
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.locks import NoLocks, verify_locks
+from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.libp2p import guard
-from p2pfl.node.monitoring.advice import invitation_again
+from p2pfl.node.monitoring.advice import invitation_again, protection_step
 from p2pfl.node.monitoring.status import lost_key, shortest, what_others_see
 
 
@@ -146,6 +148,9 @@ def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None
     if not faults:
         what = f"{shown}: {charter.name} version {charter.version}, {charter.hash().hex()[:16]}; its files match"
         yield Finding("charter", Level.OK, what)
+    is_low = isinstance(charter, Charter) and charter.averaging.has_low_protection
+    if is_low and not faults and not has_finished(home.run_path, charter):
+        yield Finding("charter", Level.FAIL, LOW_PROTECTION, protection_step(quoted(home.path)))
     if warning := what_others_see(charter):
         yield Finding("masks", Level.WARN, warning, "secure aggregation needs three members and averaging.masks = on")
     yield from _signature_findings(home, charter)

@@ -38,6 +38,8 @@ def next_step(status: Status, terms: BaseCharter | None) -> str:
         return start if status.takes_jobs else result_step(terms, folder)
     if step := _step_to_sign_draft(charter, status.member, status.folder):
         return step
+    if isinstance(terms, Charter) and terms.averaging.has_low_protection:
+        return protection_step(folder)
     if status.peer is None:
         return f"p2pfl doctor {folder}, then {start}"
     return f"{start}, which goes on with {round_text(status.peer.rounds)}"
@@ -52,6 +54,14 @@ def start_step(charter: BaseCharter | None, folder: str) -> str:
     if _is_for_scripts(charter):
         return f"the script that calls p2pfl.join for {folder}"
     return f"p2pfl peer --config {folder}"
+
+
+def protection_step(folder: str) -> str:
+    """Return how a charter whose level of protection no longer runs goes on, for a folder quoted for the shell."""
+    return (
+        f"to go on from the last model, run p2pfl charter next NEW-FOLDER --config {folder}; every member then runs "
+        "p2pfl charter join and p2pfl charter sign on that draft, and starts its peer"
+    )
 
 
 def script_step(folder: str, job: str | None = None) -> str:

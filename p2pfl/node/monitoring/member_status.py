@@ -25,7 +25,7 @@ class CharterStatus:
         signed: the members with a valid signature.
         unsigned: the members without one.
         faults: why it is not in force, one line each.
-        protection: `averaging.protection`; 1 for the protections of the first release.
+        protection: `averaging.protection`; 1 for a charter without it.
         has_task: whether it has a training of its own.
         others_see: a warning if another member can see what this one sends; else empty.
     """

@@ -234,7 +234,7 @@ class _Slanders(Enroll):
         enrolled = self.enrolled
         deals = {} if enrolled is None else context.statements.signed(Deal, enrolled.id)
         victim = next((who for who in deals if who != context.terms.me), None)
-        if enrolled is None or victim is None or self.secrets is None or not context.terms.guards.proves_lies:
+        if enrolled is None or victim is None or self.secrets is None:
             return effects
         complaint = self.secrets.complain(deals[victim].digest())
         # A complaint publishes the private keys, after which an honest peer refuses to use them. The liar goes on.

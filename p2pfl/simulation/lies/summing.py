@@ -387,7 +387,7 @@ def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:
             return [effect]
         # The accusation goes out together with the liar's false checksums.
         is_liars_checksums = message.statement.signer == liar.place and isinstance(message.statement.content, Products)
-        if not is_liars_checksums or not session.terms.guards.proves_false_sums:
+        if not is_liars_checksums:
             return [effect]
         signed_results = session._context.statements.signed(Result, session.id)  # by chunk
         chunk = _deputized_chunk(liar)

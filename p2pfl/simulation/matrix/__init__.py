@@ -43,7 +43,6 @@ from p2pfl.simulation.matrix.judge import FEW_WAIT, PATIENCE, Judge
 from p2pfl.simulation.matrix.outcomes import (
     LEVELS,
     LIARS_OUTCOMES,
-    NEED_PROTECTION,
     chunk_may_be_lost,
     integer_average,
     possible_outcomes,
@@ -74,7 +73,6 @@ __all__ = [
     "MAX_MEMBERS",
     "MIN_MEMBERS",
     "MOMENTS",
-    "NEED_PROTECTION",
     "NEED_SESSION",
     "PATIENCE",
     "RECORDS",

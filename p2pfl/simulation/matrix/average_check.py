@@ -12,7 +12,6 @@ the round is recorded as partial, and a victim or a liar can have caused the los
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from p2pfl.core.guards import guards_of
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.round.chunks import bounds
@@ -55,7 +54,7 @@ class AverageCheck:
         who = f"{self.network.peers[place].name} in round {record.round}"
         # After training, members may end with a model that enough of them have, without a session for another sum.
         ends_without_sum = session not in self.witness.enrollments and record.settling
-        if ends_without_sum and guards_of(self.case.protection).ends_together:
+        if ends_without_sum:
             holders = len(record.heard) + 1  # `heard` names the others that have it.
             if holders < votes_needed(self.plan.members):
                 raise InvariantViolated(f"{who}: only {holders} members have the base that it ends with")
@@ -105,8 +104,8 @@ class AverageCheck:
         """Return whether the group may be unable to check the sums of chunks, and so may discard right ones.
 
         The check needs the help of all survivors but one. It can fail if one survivor is dead and a liar hinders the
-        check. Where the protection level checks every sum, it can also fail if one has failed before its checksums
-        arrived, and a second one has failed or is convicted.
+        check. It can also fail if one has failed before its checksums arrived, and a second one has failed or is
+        convicted.
         """
         survivors = self.witness.certificate(session) or ()
         victims = [victim for victim in self.victims if victim.place in survivors]
@@ -114,7 +113,7 @@ class AverageCheck:
             return True
         dead = [victim for victim in victims if victim.strike.fate != "slow"]
         lacks_checksums = not all(self._had_checksums_arrived(session, victim) for victim in dead)
-        if not lacks_checksums or not guards_of(self.case.protection).checks_all:
+        if not lacks_checksums:
             return False
         round = self.witness.enrollments[session].round
         convicted = places_of(self.network, {each.member for each in self.witness.convictions if each.round == round})

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from itertools import combinations_with_replacement
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Delay, Fault, Freeze, Partition
 from p2pfl.simulation.generations import NEWEST
@@ -155,8 +154,7 @@ class Plan:
         kill: a crash between two effects, in place of strikes.
         lie: a lie that one member tells from the beginning: a key of `liars.LIES`; empty for none.
         role: one of `LIARS_ROLES`: which member lies, beside the one that a strike kills; empty for any, and no strike.
-        protection: the charter's `averaging.protection`; 1 for a charter without it.
-        release: the generation of the charter's other terms; see `generations.py`.
+        release: the generation of the charter's terms; see `generations.py`.
     """
 
     seed: int
@@ -166,7 +164,6 @@ class Plan:
     kill: Kill | None = None
     lie: str = ""
     role: str = ""
-    protection: int = PROTECTION
     release: str = NEWEST
 
     def command(self) -> str:
@@ -174,8 +171,7 @@ class Plan:
         kill = "" if self.kill is None else f" --kill {self.kill}"
         lie = f" --lie '{self.lie}'" if self.lie else ""
         role = f" --role {self.role}" if self.role else ""
-        protection = "" if self.protection == PROTECTION else f" --protection {self.protection}"
-        options = f"{kill}{lie}{role}{protection} --release {self.release}"
+        options = f"{kill}{lie}{role} --release {self.release}"
         return f"p2pfl replay --seed {self.seed} --matrix {self.members}{options}"
 
 

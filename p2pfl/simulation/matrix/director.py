@@ -168,9 +168,8 @@ def leader_rank(case: Case, round: Round, context: bytes | int, place: int) -> b
 
     For the leaders of an enrollment, `context` is the number of the attempt. For those of a session, it is its id.
     """
-    plan = plans_of(case).rounds[0]
-    lot = plan.beacon if plan.guards.draws_lots else plan.charter  # a value that all members share
-    return hashlib.sha256(canonical([lot, round, context, place])).digest()
+    beacon = plans_of(case).rounds[0].beacon
+    return hashlib.sha256(canonical([beacon, round, context, place])).digest()
 
 
 def _indices_of_stage(stage: str, place: int, round: int, effects: Sequence[Effect]) -> list[int]:

@@ -92,14 +92,6 @@ VOID_BESIDE_A_DEATH = frozenset({"shares", "fork", "double"})
 HINDERING = frozenset({"deny", "obstruct", "frame", "accuse", "mute"})
 """Lies in which the liar may refuse to help check the sums. If a survivor dies, too, any chunk can be lost."""
 
-NEED_PROTECTION = frozenset(
-    {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
-    | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
-    | {"overflow", "few", "omit", "shun"}
-)
-"""Lies that end as `LIARS_OUTCOMES` says only with `averaging.protection`, and can do more harm without it."""
-
-
 NEED_LENGTHS = frozenset({"far", "short"})
 """Lies about the length of an update, which only `defense = "norm-check"` finds."""
 

@@ -20,7 +20,6 @@ from itertools import product, repeat
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input
-from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.generations import NEWEST, RELEASES
@@ -102,11 +101,10 @@ def _case(plan: Plan) -> Case:
         peers=plan.members,
         group=plan.members,
         rounds=ROUNDS,
-        protection=plan.protection,
         release=plan.release,
     )
     if plan.lie in NEED_LENGTHS:  # A lie about the length of an update needs members that check these lengths.
-        return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION)
+        return replace(case, measured=True, clip_norm=1.0)
     return case
 
 

@@ -8,7 +8,7 @@ LIAR, ROUNDS = 1, 25
 class Cohorts(GroupPump):
     """Eight members in two cohorts."""
 
-    masked, protection = True, 4
+    masked = True
 
     def __init__(self, train_seconds, rounds=ROUNDS):
         super().__init__(8, 16, rounds=rounds, patience=60.0)

@@ -30,9 +30,8 @@ def are_equal(pump: GroupPump) -> bool:
     return all(np.array_equal(each, last[0]) for each in last)
 
 
-def last_sum(protection: int | None) -> int:
-    """Return the round of the last sum, with two rounds of training. Under a new charter, none follows them."""
-    return 1 if protection else 2
+LAST = 1
+"""The round of the last sum, with two rounds of training."""
 
 
 def run_until_left(pump: GroupPump, place: int = 0) -> None:
@@ -86,45 +85,45 @@ def test_a_peer_that_restarts_with_the_last_average_gets_its_proof_and_all_know(
     assert claims(pump) == [True] * 4
 
 
-def test_nobody_reports_agreement_while_a_member_of_the_sum_may_lack_the_average(protection) -> None:
-    pump, last = GroupPump(4, rounds=2), last_sum(protection)
+def test_nobody_reports_agreement_while_a_member_of_the_sum_may_lack_the_average() -> None:
+    pump = GroupPump(4, rounds=2)
 
     def die(sender: int, receiver: int, message: Message) -> bool:
         voted = isinstance(message, StatementMessage) and isinstance(message.statement.content, Vote)
-        if voted and sender == 3 and message.round == last and pump.nodes[3].alive:
+        if voted and sender == 3 and message.round == LAST and pump.nodes[3].alive:
             pump.kill(3)
         return not pump.nodes[3].alive and sender == 3
 
     pump.drop = die
     pump.start()
     pump.run()
-    assert pump.nodes[0].rounds[last].outcome == "full"
-    assert len(pump.nodes[0].rounds[last].heard) == 3, "it is in the sum"
+    assert pump.nodes[0].rounds[LAST].outcome == "full"
+    assert len(pump.nodes[0].rounds[LAST].heard) == 3, "it is in the sum"
     assert claims(pump) == [False] * 4
 
 
 @pytest.mark.long
-def test_nobody_reports_agreement_with_a_member_that_left_without_the_average(protection) -> None:
+def test_nobody_reports_agreement_with_a_member_that_left_without_the_average() -> None:
     """The member is in the sum and says goodbye, but no results and no average ever reached it."""
-    pump, last = GroupPump(8, rounds=2), last_sum(protection)
+    pump = GroupPump(8, rounds=2)
     pump.drop = lambda sender, receiver, message: (
         receiver == 3
-        and message.round >= last
+        and message.round >= LAST
         and (isinstance(message, Proof) or (isinstance(message, Chunk) and message.part is not Part.UPLOAD))
     )
     pump.start()
     pump.run()
-    assert pump.nodes[0].rounds[last].outcome == "full"
-    assert len(pump.nodes[0].rounds[last].heard) == 7, "it is in the sum"
+    assert pump.nodes[0].rounds[LAST].outcome == "full"
+    assert len(pump.nodes[0].rounds[LAST].heard) == 7, "it is in the sum"
     assert not are_equal(pump)
     assert claims(pump) == [False] * 8
 
 
-@pytest.mark.long_except("masked-new")
-def test_nobody_reports_agreement_if_two_parts_ended_with_different_averages(protection) -> None:
-    pump, last = GroupPump(8, rounds=2), last_sum(protection)
+@pytest.mark.long_except("masked")
+def test_nobody_reports_agreement_if_two_parts_ended_with_different_averages() -> None:
+    pump = GroupPump(8, rounds=2)
     pump.start()
-    pump.run(until=lambda: any(node.machine.round >= last for node in pump.nodes.values()))
+    pump.run(until=lambda: any(node.machine.round >= LAST for node in pump.nodes.values()))
     crossing = [(one, other) for one in range(3) for other in range(3, 8)]
     for one, other in crossing:
         pump.part(one, other)
@@ -136,16 +135,15 @@ def test_nobody_reports_agreement_if_two_parts_ended_with_different_averages(pro
     assert claims(pump) == [False] * 8
 
 
-@pytest.mark.long_except("masked-first release-29", "masked-first release-38")
+@pytest.mark.long_except("masked-29", "masked-38")
 @pytest.mark.parametrize("seed", [29, 38])
-def test_claims_hold_in_the_simulated_network(seed: int, protection) -> None:
+def test_claims_hold_in_the_simulated_network(seed: int) -> None:
     """Seed 29: one dies in the sum and never comes back. 38: most take the average of three over."""
     network = standard_network(
         Case(
             seed,
             masked=GroupPump.masked,
             bits=16 if GroupPump.masked else 32,
-            protection=protection or 1,
             release="0.3.0",
         )
     )

@@ -85,7 +85,7 @@ def test_catching_up_does_not_hang_on_one_message_or_one_peer(lost: type) -> Non
 
 def test_a_member_that_proves_the_last_average_and_keeps_it_costs_a_stage_however_large_the_model_is() -> None:
     """400,000 parameters against `deadlines.round` = 10 s are like 2.4 million against the default of 60 s."""
-    pump = type("Protected", (GroupPump,), {"protection": 4})(4, 400_000, rounds=3)
+    pump = GroupPump(4, 400_000, rounds=3)
     pump.step = lambda place, round, vector: vector + np.float32(place + 1)
     chain(pump, lambda sender, _, said: sender == 0 and isinstance(said, Chunk) and said.part is Part.AVERAGE)
     pump.start()

@@ -1,6 +1,7 @@
 """Groups that average changes from a common base, in words of 16 bits and with error feedback."""
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -42,7 +43,7 @@ def lose(pump: GroupPump, part: Part, round: int, senders: set[int], receivers: 
 
 
 @pytest.mark.long
-def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit(protection) -> None:
+def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit() -> None:
     pump = Changing(8, 1000, rounds=3, group_size=8)
     pump.start()
     pump.run()
@@ -53,7 +54,6 @@ def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit(pro
             # Seven chunks to their aggregators and the own one to its deputy, with a header each: half of the vector.
             # The result of one eighth goes to seven members: together 0.94 of it.
             assert pump.sent[place, Round(round)] == 8 * HEADER_BYTES + 2 * 1000
-        assert protection or pump.sent[place, Round(3)] > 4 * 1000, "models that are summed after training are whole"
         first = checkpoint(node, 0)
         assert first.update is not None
         own = np.clip(pump.step(place, Round(0), pump.initial), -CLIP, CLIP)
@@ -161,11 +161,11 @@ def test_an_upload_that_nobody_summed_is_dropped() -> None:
     assert checkpoint(pump.nodes[2], 0).update is None
 
 
-@pytest.mark.usefixtures("first_release")
 def test_an_enrollment_that_names_another_base_than_the_adverts_begins_nothing() -> None:
     class Lying(Changing):
         def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:
-            if isinstance(message, StatementMessage) and isinstance(message.statement.content, Enrollment):
+            is_enrollment = isinstance(message, StatementMessage) and isinstance(message.statement.content, Enrollment)
+            if is_enrollment and message.statement.signer == first_leader:
                 body = encode_body(replace(message.statement.content, base=b""))
                 signer = message.statement.signer
                 told = decode_statement(signer, body, FastKeyring(signer).sign(body))
@@ -176,9 +176,10 @@ def test_an_enrollment_that_names_another_base_than_the_adverts_begins_nothing()
 
     expect(Lying)
     pump = Lying(4, rounds=1)
+    first_leader = min(pump.nodes, key=partial(pump.plan(0).terms(Round(0)).leader_rank, 0))
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.nodes.values()))
-    # In its turn each member proposes the right one itself.
+    # The next leader proposes the right one.
     assert [outcomes(node)[0] for node in pump.nodes.values()] == [Outcome.FULL] * 4
     assert all(node.machine._inbox.past.get(Round(0)).output.release().format.base for node in pump.nodes.values())
 

@@ -26,7 +26,7 @@ ROUNDS, BEST, END = 18, 7, 12
 class Stopping(GroupPump):
     """Real trainers under masks. Member 0 may claim in one round that training has ended."""
 
-    masked, protection = True, 4
+    masked = True
 
     def __init__(self, held, lies_in=None, rounds=ROUNDS, patience=PATIENCE):
         self.trainers, self.lies_in, self.patience = trainers(held, rounds, patience), lies_in, patience
@@ -199,7 +199,7 @@ def test_nobody_trains_alone_after_a_liar_has_canceled_what_only_some_have_read(
 class TwoBases(GroupPump):
     """The first three members have one base, and the others another. These may have stopped, for all the three know."""
 
-    masked, protection = True, 4
+    masked = True
 
     def __init__(self, members):
         super().__init__(members, group_size=members)
@@ -251,7 +251,7 @@ def test_a_second_vote_uncovers_no_update(monkeypatch):
 class OwnLimits(GroupPump):
     """Members that never stop, with updates of these lengths and measured limits. One may add far values to its own."""
 
-    masked, protection, rounds, size = True, 4, 32, 64
+    masked, rounds, size = True, 32, 64
 
     def __init__(self, lengths, liar=None):
         self.lengths, self.bases, self.updates, self.sums = lengths, {}, {}, {}

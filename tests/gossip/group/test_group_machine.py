@@ -122,10 +122,8 @@ def test_in_a_group_of_four_one_death_at_any_stage_costs_the_others_no_round(kin
         (Result, 1.0, 5),
     ],
 )
-def test_a_death_at_any_stage_costs_no_other_group_a_round(kind: type, place: int, seconds: float, request) -> None:
+def test_a_death_at_any_stage_costs_no_other_group_a_round(kind: type, place: int, seconds: float) -> None:
     """The survivors are late for the next round, and members of the other group wait for them there."""
-    if seconds > 5.0:  # With protection, local steps beyond the deadline make a group late for the last sum.
-        request.getfixturevalue("first_release")
     pump = GroupPump(8, rounds=5, patience=5.0)
     pump.train_seconds = seconds
     die_at(pump, place, kind, round=2)

@@ -39,7 +39,7 @@ class Medians(GroupPump):
         self.start()
 
     def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), has_median=True, protection=2)
+        return replace(super().plan(place), has_median=True)
 
     def step(self, place: int, round: Round, vector: Vector) -> Vector:
         honest = super().step(place, round, vector)
@@ -366,9 +366,6 @@ def test_a_member_that_offers_a_part_again_and_again_gets_the_time_for_it_once()
 
 class Masked(Medians):
     masked = True
-
-    def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), protection=4)
 
 
 @pytest.mark.long

@@ -20,8 +20,6 @@ LIAR = 1
 
 
 class Guarded(Federation):
-    protection = 2
-
     def __init__(self, members: int, groups: int = 1, lies: dict[int, Lie] | None = None, **charter: object) -> None:
         """Cut the members into so many groups while they train; afterwards all are in one."""
         self.chunks_sent: dict[Round, int] = {}

@@ -63,8 +63,7 @@ def test_an_average_is_of_bounded_updates_and_noise_of_the_stated_size() -> None
         assert record.loss == 0.5, "one's own, in one's own trace"
 
 
-@pytest.mark.long_except("new")
-def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves(protection) -> None:
+def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves() -> None:
     class Ordered(Noisy):
         def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:
             if isinstance(message, Chunk) and message.part is Part.UPLOAD and message.round < 2:
@@ -77,8 +76,7 @@ def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves(protection)
     pump.run()
     for node in pump.nodes.values():
         costs = [(record.round, record.rho) for record in uploads(node)]
-        # A sum after training, which equal bases need only without protection, adds up what was released before.
-        assert costs == [(0, rho_of(NOISE)), (1, rho_of(NOISE)), *([] if protection else [(2, 0.0)])]
+        assert costs == [(0, rho_of(NOISE)), (1, rho_of(NOISE))]
 
 
 def test_noise_is_drawn_anew_each_round_and_by_each_member() -> None:

@@ -38,7 +38,7 @@ def events(peer, kind):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"protection": 1}, {"masked": False}, {"topology": "complete"}],
+    [{}, {"masked": False}, {"topology": "complete"}],
     ids=str,
 )
 def test_a_late_lie_moves_the_model_by_four_steps(settings, monkeypatch):

@@ -51,12 +51,6 @@ def test_a_member_that_never_gets_ready_delays_ever_fewer_rounds(monkeypatch, fa
     assert failed[0] == [0, 5, 22]
 
 
-@pytest.mark.long
-def test_nobody_is_left_out_with_less_protection(failed):
-    run(Case(1, "none", None, 4, 4, 4, protection=3, release="0.3.0"), "idle")
-    assert failed[0][:4] == [0, 1, 2, 3]
-
-
 def test_a_member_adopts_the_averages_after_a_bad_round_and_returns(monkeypatch):
     idle = LIES["idle"].session
 

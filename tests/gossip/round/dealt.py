@@ -24,7 +24,7 @@ NO_METRICS = Metrics()
 OTHER = b"o" * 32
 """The id of another session, or the digest of something else."""
 TERMS = RoundConfig(
-    bytes(32), tuple(map(PeerId, "abcdef")), 0, ROUND, MEMBERS, 1, 3, 8, 1.0, protection=4, checks_all=True
+    bytes(32), tuple(map(PeerId, "abcdef")), 0, ROUND, MEMBERS, 1, 3, 8, 1.0, leader_seed=bytes(32), checks_all=True
 )
 
 
@@ -45,7 +45,7 @@ class Dealt:
         self.terms = replace(TERMS, **terms)
         self.masks = MaskTerms(suite("aes"), 32, 8.0, np.random.default_rng(1).bytes)
         about = about_attempt(TERMS.charter, ROUND, 0)
-        self.secrets = [Secrets(self.masks, TERMS.roster, who, ROUND, about, opens_headers=True) for who in MEMBERS]
+        self.secrets = [Secrets(self.masks, TERMS.roster, who, ROUND, about) for who in MEMBERS]
         keys = {who: self.secrets[who].advert() for who in MEMBERS}
         self.adverts = [signed(who, Advert(ROUND, 0, 0.0, keys[who])) for who in MEMBERS]
         self.enrollment = signed(0, Enrollment(ROUND, 0, MEMBERS, tuple(each.digest() for each in self.adverts)))

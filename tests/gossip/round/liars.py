@@ -15,7 +15,6 @@ from p2pfl.core.trace import MemberConvicted
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
-from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from tests.gossip.round.false_sums import Audited, Star
@@ -63,10 +62,7 @@ def is_upload(message: Message) -> bool:
 
 
 class Protected(Federation):
-    """A federation whose charter has the protection."""
-
-    def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), protection=3)
+    """A federation whose members convict liars."""
 
     def convicted(self, *liars: int) -> set[tuple[str, str]]:
         """Return whom the honest members convicted of what; all of them must have found the same."""

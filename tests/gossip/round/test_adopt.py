@@ -37,7 +37,6 @@ from tests.pump import FastKeyring, GroupPump, Node
 class TwoFaced(Federation):
     """Member `liar` tells `victim` other checksums than the rest."""
 
-    protection = 2
     liar, victim = 1, 2
 
     def carry_out(self, place: int, node: Node, effect: Effect) -> None:
@@ -82,37 +81,36 @@ def bases(node: Node, round: Round) -> list[Vector]:
     return [each.base for each in node.records if isinstance(each, Checkpoint) and each.round == round]
 
 
-def test_a_leaf_that_its_center_lies_to_adopts_what_the_others_do() -> None:
-    center = Star(5, rounds=1).plan(0).terms(Round(0)).center
+@pytest.mark.parametrize(("colluders", "audit"), [(1, "passed"), (0, "refuted, settled")])
+def test_a_leaf_that_its_center_lies_to_adopts_what_the_others_do(colluders: int, audit: str) -> None:
+    """Where liars are expected, a witness computes the checksum of the center's vector, so the lie is not read."""
+    center = Star(5, rounds=1, colluders=colluders).plan(0).terms(Round(0)).center
     assert center is not None
     places = {"liar": center, "victim": (center + 1) % 5}
-    pump = type("Sums", (TwoFacedStar,), places)(5, rounds=1)
+    pump = type("Sums", (TwoFacedStar,), places)(5, rounds=1, colluders=colluders)
     pump.finish_round()
     victim = pump.nodes[pump.victim]
-    assert (victim.rounds[0].outcome, victim.rounds[0].audit) == (Outcome.FULL, "refuted, settled")
+    assert (victim.rounds[0].outcome, victim.rounds[0].audit) == (Outcome.FULL, audit)
     assert len({node.adopted[Round(0)].tobytes() for node in pump.nodes.values()}) == 1
 
 
-@pytest.mark.long_except("None")
-@pytest.mark.parametrize("protection", [None, 2])
-def test_a_chunk_that_is_lost_for_all_costs_no_longer_wait(protection: int | None) -> None:
+def test_a_chunk_that_is_lost_for_all_costs_no_longer_wait() -> None:
     """The aggregator of chunk 1 and its deputy die after the votes, so nobody can adopt that chunk."""
-    pump = type("Sums", (Federation,), {"protection": protection})(8, rounds=1)
+    pump = Federation(8, rounds=1)
     for place in (1, 2):
         die_at(pump, place, Result)
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.honest()), limit=1000)
-    # With protection, the other chunks do not count either: beside two deaths nobody can check them.
-    expected = Outcome.PARTIAL if protection is None else Outcome.VOID
-    assert {node.rounds[0].outcome for node in pump.honest()} == {expected}
+    # The other chunks do not count either: beside two deaths nobody can check them.
+    assert {node.rounds[0].outcome for node in pump.honest()} == {Outcome.VOID}
     assert pump.now < 30.0
 
 
 # Proofs
 
 
-def ended(protection: int | None, members: int = 4, **charter: object) -> tuple[GroupPump, AggregationRound]:
-    pump = type("Sums", (Federation,), {"protection": protection})(members, rounds=2, **charter)
+def ended(members: int = 4, **charter: object) -> tuple[GroupPump, AggregationRound]:
+    pump = Federation(members, rounds=2, **charter)
     pump.start()
     pump.run(until=lambda: all(node.machine.round >= 1 for node in pump.nodes.values()))
     past = pump.nodes[0].machine._inbox.past.get(Round(0))
@@ -125,9 +123,8 @@ def signed_by(place: int, content: Adopted | Result) -> Statement:
     return decode_statement(place, body, FastKeyring(place).sign(body))
 
 
-@pytest.mark.parametrize("protection", [None, 2])
-def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refused(protection: int | None) -> None:
-    pump, past = ended(protection)
+def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refused() -> None:
+    pump, past = ended()
     proof, terms, keyring = past.output.proof(), pump.plan(3).all_terms(Round(0)), FastKeyring(3)
     honest = verified_release(terms, keyring, proof, pump.masks(3))
     assert honest.digests == past.output.release().digests  # type: ignore[union-attr]
@@ -138,9 +135,6 @@ def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refus
         else each
         for each in proof
     ]
-    if protection is None:  # One signature was enough.
-        assert verified_release(terms, keyring, forged, pump.masks(3)).digests[liar] == wrong
-        return
     results = results_digest([wrong if chunk == liar else each for chunk, each in enumerate(honest.digests)])
     own = signed_by(liar, Adopted(Round(0), past.id, results, 0))
     for added in ([], [own], [own, own]):
@@ -151,7 +145,7 @@ def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refus
 
 
 def test_a_round_with_a_lost_chunk_proves_no_average() -> None:
-    pump, past = ended(2)
+    pump, past = ended()
     partial = results_digest([bytes(32), *past.output.release().digests[1:]])
     said = [
         (0, Result(Round(0), past.id, 0, bytes(32))),
@@ -163,7 +157,7 @@ def test_a_round_with_a_lost_chunk_proves_no_average() -> None:
 
 
 def test_who_was_away_catches_up_with_a_proof_that_enough_members_signed() -> None:
-    pump = type("Sums", (Federation,), {"protection": 2})(5, rounds=5)
+    pump = Federation(5, rounds=5)
     pump.start()
     pump.run(until=lambda: pump.nodes[0].machine.round >= 1)
     for other in range(1, 5):
@@ -180,7 +174,7 @@ def test_who_was_away_catches_up_with_a_proof_that_enough_members_signed() -> No
 def test_the_largest_proof_fits_into_a_message() -> None:
     """64 members, of whom as many may collude as the rules allow, sign with both keys of the suite `gm`."""
     members, digest, round = tuple(range(136, 200)), bytes(range(32)), Round(2**48)
-    terms = replace(GroupPump(4).plan(0).terms(Round(0)), group=members, colluders=31, protection=2)
+    terms = replace(GroupPump(4).plan(0).terms(Round(0)), group=members, colluders=31)
     enrollment = Enrollment(round, 0, members, (digest,) * 64, digest)
     session = session_id(terms, enrollment)
     statements, votes = Statements(), Vote(round, session, members)

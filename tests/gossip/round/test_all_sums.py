@@ -1,4 +1,4 @@
-"""With `protection = 4`, nobody adopts a false sum without masks, of a star's center, or after training.
+"""Nobody adopts a false sum without masks, of a star's center, or after training.
 
 The simulated network raises an error if anybody adopts what the uploads do not give.
 """
@@ -77,9 +77,10 @@ def test_nobody_adopts_a_center_s_false_sum(lie):
     assert {outcomes(peer)[0] for peer in run(STAR, lie)} == {"void"}
 
 
-def test_without_the_witness_a_center_s_false_sum_is_adopted():
+def test_without_the_witness_a_center_s_false_sum_is_adopted(monkeypatch):
+    monkeypatch.setattr(GroupPlan, "checks_all", False)
     with pytest.raises(InvariantViolated, match="that nobody computed"):
-        run(replace(STAR, protection=3), "cover")
+        run(STAR, "cover")
 
 
 @pytest.mark.parametrize("lie", ["falsify", "cover", "hush", "wreck"])

@@ -37,10 +37,8 @@ from tests.gossip.round.false_sums import DEPUTY, LIAR, LIES, OTHER, Audited, St
 from tests.gossip.tampering import chain, die_at, mean, says
 from tests.pump import FastKeyring, Node
 
-
-def replaced(protection: int | None) -> str:
-    """Return the audit of a round whose false sum was replaced. A liar tells no checksum for its deputy's sum."""
-    return "refuted, compared" if protection else "refuted, passed"
+REPLACED = "refuted, compared"
+"""The audit of a round whose false sum was replaced. A liar tells no checksum for its deputy's sum."""
 
 
 @pytest.mark.parametrize("name", ["aes", "sm4"])
@@ -55,26 +53,17 @@ def test_honest_sums_pass(name: str) -> None:
 
 
 @pytest.mark.sampled
-@pytest.mark.long_except(
-    "new-one-False",
-    "new-2^30-True",
-    "new-swapped-True",
-    "new-zeros-True",
-    "first release-one-True",
-    "first release-swapped-False",
-    "first release-zeros-False",
-    "first release-zeros-True",
-)
+@pytest.mark.long_except("one-False", "2^30-True", "swapped-True", "zeros-True")
 @pytest.mark.parametrize("covers", [False, True])
 @pytest.mark.parametrize("how", LIES)
-def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: bool, protection) -> None:
+def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: bool) -> None:
     """Also where the liar's own checksum is made to fit: its deputy's word on the liar's upload counts."""
     pump = Audited(4, rounds=1, lies={LIAR: LIES[how]})
     pump.covers = covers
     pump.finish_round()
     for place in (0, 2, 3):
         record = pump.nodes[place].rounds[0]
-        assert (record.outcome, record.audit) == (Outcome.FULL, replaced(protection))
+        assert (record.outcome, record.audit) == (Outcome.FULL, REPLACED)
         assert pump.is_right(place)
         assert pump.notes(place) == [
             "round 1: the sum of chunk 1 that m1 signed was refuted: the survivors' checksums contradict it"
@@ -82,7 +71,7 @@ def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: b
 
 
 @pytest.mark.parametrize("kind", [Challenge, Products])
-def test_a_liar_does_not_escape_by_silence(kind: type, protection) -> None:
+def test_a_liar_does_not_escape_by_silence(kind: type) -> None:
     pump = Audited(4, rounds=1, lies={LIAR: added(4, 77)})
     chain(pump, lambda s, r, m: says(m, kind) and s == LIAR and m.statement.signer == LIAR)
     pump.finish_round()
@@ -90,13 +79,12 @@ def test_a_liar_does_not_escape_by_silence(kind: type, protection) -> None:
         record = pump.nodes[place].rounds[0]
         assert record.audit.startswith("refuted")
         # Its checksum is missing where its deputy's result is checked, and nothing unchecked replaces what is refuted.
-        # Under a new charter, members compare that result with the uploads.
-        assert record.outcome == (Outcome.FULL if kind is Challenge or protection else Outcome.PARTIAL)
+        # So members compare that result with the uploads.
+        assert record.outcome == Outcome.FULL
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2
 
 
-@pytest.mark.usefixtures("first_release")
 def test_a_liar_that_shows_one_member_the_truth_is_refuted_all_the_same() -> None:
     """Else their challenges would differ, and nobody could check anything.
 
@@ -121,7 +109,7 @@ def test_a_liar_that_shows_one_member_the_truth_is_refuted_all_the_same() -> Non
         assert pump.is_right(place)
         assert (pump.nodes[place].rounds[0].outcome, pump.nodes[place].rounds[0].audit) == (
             Outcome.FULL,
-            "refuted, incomplete",
+            "refuted, settled",
         )
         assert "it signed another, too" in pump.notes(place)[0]
 
@@ -139,28 +127,15 @@ def test_a_wrong_checksum_costs_a_repetition_and_no_chunk(place: int) -> None:
         assert all("another member got the same sum" in note for note in pump.notes(node_place))
 
 
-@pytest.mark.usefixtures("first_release")
-def test_a_deputy_cannot_slander_a_sum_to_put_its_own_in_its_place() -> None:
-    """With protection, this deputy would sign no sum. The simulator's lie `rival` does."""
-    pump = Audited(4, rounds=1, lies={DEPUTY: added(4, 12345)})
-    pump.slanders, pump.covers, pump.covered = frozenset({DEPUTY}), True, "/multiply/1/1"
-    pump.finish_round()
-    for place in (0, 1, 3):
-        record = pump.nodes[place].rounds[0]
-        assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
-        wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
-        assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2, "only that chunk is lost"
-
-
 @pytest.mark.parametrize("place", range(4))
-def test_one_that_dies_before_its_checksum_leaves_the_sums_valid(place: int, protection) -> None:
+def test_one_that_dies_before_its_checksum_leaves_the_sums_valid(place: int) -> None:
     pump = Audited(4, rounds=1)
     die_at(pump, place, Products)
     pump.finish_round()
     for living, node in pump.nodes.items():
         if node.alive:
             assert node.rounds[0].outcome == Outcome.FULL
-            assert node.rounds[0].audit == ("compared" if protection else "incomplete")
+            assert node.rounds[0].audit == "compared"
             assert pump.is_right(living)
 
 
@@ -195,7 +170,7 @@ def is_result(message: Message) -> bool:
     return says(message, Result) or (isinstance(message, Chunk) and message.part is Part.RESULT)
 
 
-def test_a_deputy_that_takes_over_and_falsifies_costs_no_more_than_the_chunk(protection) -> None:
+def test_a_deputy_that_takes_over_and_falsifies_costs_no_more_than_the_chunk() -> None:
     """Its aggregator's result reaches nobody before the deputy's does."""
     pump = Audited(4, rounds=1, lies={DEPUTY: added(4, 1)})
     challenged = set()
@@ -209,10 +184,7 @@ def test_a_deputy_that_takes_over_and_falsifies_costs_no_more_than_the_chunk(pro
     pump.finish_round()
     for place in (0, 1, 3):
         record = pump.nodes[place].rounds[0]
-        if protection:
-            assert (record.outcome, pump.is_right(place)) == (Outcome.FULL, True)
-        else:
-            assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
+        assert (record.outcome, pump.is_right(place)) == (Outcome.FULL, True)
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2
 
@@ -242,18 +214,13 @@ def test_members_that_have_one_result_from_its_aggregator_or_its_deputy_check_it
         assert not pump.notes(place)
 
 
-@pytest.mark.long_except("also_mute1")
-@pytest.mark.parametrize("also_mute", [(), (OTHER,)])
-@pytest.mark.usefixtures("first_release")
-def test_a_deputy_that_contradicts_its_aggregator_has_nothing_adopted(also_mute: tuple[int, ...]) -> None:
-    """Not even where the check of what it signed instead cannot be completed."""
+def test_a_deputy_that_contradicts_its_aggregator_costs_no_chunk() -> None:
+    """What it signed is kept as a spare, and the aggregator's sum passes the first check."""
     pump = Audited(4, rounds=1)
     liar, signed = FastKeyring(DEPUTY), []
     carry_out = pump.carry_out
 
     def contradict(place: int, node: Node, effect: Effect) -> None:
-        if isinstance(effect, Compute) and str(effect.key).endswith("0/decode/1"):
-            pytest.fail("a result of the chunk is adopted")
         message = effect.message if isinstance(effect, Send) else None
         told = message.statement.content if isinstance(message, StatementMessage) else None
         if place == DEPUTY and isinstance(told, Challenge) and told.round == 0:
@@ -264,26 +231,24 @@ def test_a_deputy_that_contradicts_its_aggregator_has_nothing_adopted(also_mute:
         carry_out(place, node, effect)
 
     pump.carry_out = contradict  # type: ignore[method-assign]
-    pump.drop = lambda sender, receiver, message: sender in also_mute and says(message, SecondChallenge)
     pump.finish_round()
     assert signed
     for place in (0, 1, 3):
-        assert pump.nodes[place].rounds[0].outcome == Outcome.PARTIAL
-        assert "the other that may sign it signed another" in pump.notes(place)[0]
+        assert (pump.nodes[place].rounds[0].outcome, pump.nodes[place].rounds[0].audit) == (Outcome.FULL, "passed")
+        assert pump.is_right(place)
 
 
-def test_whoever_only_watches_checks_too(protection) -> None:
+def test_whoever_only_watches_checks_too() -> None:
     pump = Audited(4, rounds=1, lies={LIAR: added(4, 1)})
     pump.slow = {3}
     pump.finish_round()
     record = pump.nodes[3].rounds[0]
-    assert (record.outcome, record.audit) == (Outcome.LATE, replaced(protection))
+    assert (record.outcome, record.audit) == (Outcome.LATE, REPLACED)
     assert pump.is_right(3, (0, 1, 2))
 
 
-@pytest.mark.usefixtures("first_release")
-def test_whoever_watches_later_checks_what_replaced_a_refuted_sum() -> None:
-    """Nobody has the refuted result any more, nor was the first run's challenge about the one that is here."""
+def test_whoever_watches_later_gets_what_replaced_a_refuted_sum() -> None:
+    """The excluded liar signs no checksum of that sum, so the watcher cannot check it, and catches up with a proof."""
     pump = Audited(4, rounds=1, lies={LIAR: added(4, 1)})
     pump.slow = {3}
     late = [False]
@@ -293,8 +258,9 @@ def test_whoever_watches_later_checks_what_replaced_a_refuted_sum() -> None:
     late[0] = True
     pump.run(until=lambda: bool(pump.nodes[3].rounds), limit=2000)
     record = pump.nodes[3].rounds[0]
-    assert (record.outcome, record.audit) == (Outcome.LATE, "passed")
-    assert pump.is_right(3, (0, 1, 2))
+    assert (record.outcome, record.audit) == (Outcome.SKIP, "incomplete")
+    pump.run(until=lambda: pump.nodes[3].machine.last_average is not None, limit=2000)
+    assert np.allclose(pump.nodes[3].machine.last_average.vector, mean(pump, (0, 1, 2), pump.initial), atol=1e-2)
 
 
 def test_no_upload_is_made_again_of_other_values() -> None:
@@ -391,17 +357,17 @@ def test_what_four_members_tell_adds_up_and_shows_none_of_theirs(bits: int, boun
     assert verdict_of(bits, chunk, 1, 2 if bound else None, range(4), {0: told[0], 2: told[2]}, whole) is None
 
 
-def test_a_star_s_sums_are_checked(protection) -> None:
+def test_a_star_s_sums_are_checked() -> None:
     pump = Star(5, rounds=1)
     pump.finish_round()
-    assert {node.rounds[0].audit for node in pump.nodes.values()} == {"passed" if protection else "unbound"}
+    assert {node.rounds[0].audit for node in pump.nodes.values()} == {"passed"}
     assert {node.rounds[0].outcome for node in pump.nodes.values()} == {Outcome.FULL}
 
 
 @pytest.mark.parametrize("covers", [False, True])
-@pytest.mark.usefixtures("first_release")
 def test_a_center_that_falsifies_costs_the_round_unless_its_own_checksum_covers_it(covers: bool) -> None:
-    pump = Star(5, rounds=1, lies=dict.fromkeys(range(5), added(4, 1)))
+    """Without `colluders`, a star has no witness. `test_all_sums.py` has the same with one."""
+    pump = Star(5, rounds=1, colluders=0, lies=dict.fromkeys(range(5), added(4, 1)))
     pump.covers = covers
     pump.finish_round()
     found = {(node.rounds[0].outcome, node.rounds[0].audit) for node in pump.nodes.values()}

@@ -9,7 +9,7 @@ from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Received
 from p2pfl.core.statements import FalseSum, Result, SecondVote, Statement
-from p2pfl.core.wire import Proof, StatementMessage
+from p2pfl.core.wire import Proof
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.outcome import Outcome
@@ -42,16 +42,6 @@ def test_the_signer_is_excluded_and_the_round_is_full(members: int, colluders: i
         assert [record.outcome for record in node.rounds[:2]] == [Outcome.FULL] * 2
         assert node.checkpoints[0].base.tobytes() == honest.nodes[0].checkpoints[0].base.tobytes()
         assert f"m{LIAR}" not in node.rounds[1].enrolled
-
-
-def test_under_an_earlier_charter_nobody_says_what_an_earlier_program_would_refuse() -> None:
-    pump, sent = type("Sums", (Federation,), {"protection": 2})(4, rounds=1, lies={LIAR: added(4, 1)}), []
-    observe(pump, lambda s, r, m: sent.append(m))
-    pump.finish_round()
-    said = [each.statement.content for each in sent if isinstance(each, StatementMessage)]
-    assert {each.summands for each in said if isinstance(each, Result)} == {b""}
-    assert not any(isinstance(each, FalseSum | Proof) for each in (*said, *sent))
-    assert all(pump.holds(node, 0, 1, 2, 3) for node in pump.honest(LIAR))
 
 
 @pytest.mark.parametrize(("members", "colluders", "needed"), [(3, 1, 2), (4, 1, 2), (6, 3, 4), (8, 1, 4)])
@@ -91,10 +81,9 @@ def test_false_witnesses_take_nobody_out_of_a_certified_sum(monkeypatch: pytest.
     assert votes == {(0, 2, 3, 4, 5, 6, 7)}
 
 
-@pytest.mark.parametrize(("protection", "outcome"), [(2, Outcome.VOID), (3, Outcome.FULL)])
-def test_uploads_that_lead_a_sum_beyond_its_range_cost_no_round(protection: int, outcome: Outcome) -> None:
+def test_uploads_that_lead_a_sum_beyond_its_range_cost_no_round() -> None:
     """With a member missing, a quarter of all words are beyond the range."""
-    pump = type("Sums", (Federation,), {"protection": protection})(4, rounds=1)
+    pump = Federation(4, rounds=1)
     pump.round_of = lambda place: Round(0)
     liar = pump.nodes[LIAR]
     liar.machine = LyingMachine(
@@ -103,5 +92,5 @@ def test_uploads_that_lead_a_sum_beyond_its_range_cost_no_round(protection: int,
     chain(pump, lambda s, r, m: s == 3 and is_upload(m))
     pump.finish_round()
     for node in pump.honest(LIAR, 3):
-        assert node.rounds[0].outcome == outcome
+        assert node.rounds[0].outcome == Outcome.FULL
         assert abs(node.adopted[Round(0)]).max() <= pump.masks(0).clip

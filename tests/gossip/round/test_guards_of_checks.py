@@ -80,8 +80,11 @@ def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_sti
     [(DEPUTY, AGGREGATOR, True), (AGGREGATOR, AGGREGATOR, False), (DEPUTY, DEPUTY, False), (AGGREGATOR, DEPUTY, False)],
 )
 def test_an_aggregator_cannot_push_out_its_deputys_result_with_a_late_one(first, second, stays):
-    dealt, check, result = holding_result(first, protection=None)
-    check.rivals.add(changed(signed(second, result.content), digest=FALSE))
+    """The rival contradicts its own signer, and by the time it is judged, the result of `first` is the stored one."""
+    dealt, check, result = holding_result(second)
+    check.rivals.add(changed(result, digest=FALSE))
+    dealt.holdings.choice.set_aside(CHUNK)
+    dealt.hold(signed(first, result.content))
     check.rivals.advance()
     assert (dealt.context.statements.of(Result, dealt.id).get(CHUNK) == result.content) == stays
     assert dealt.holdings.results.refuted[CHUNK].digest == (FALSE if stays else OTHER)

@@ -59,10 +59,9 @@ def sizes(peer):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("protection", [3, 4])
-def test_an_upload_that_is_only_claimed_holds_nobody_back(monkeypatch, protection):
+def test_an_upload_that_is_only_claimed_holds_nobody_back(monkeypatch):
     monkeypatch.setitem(LIES, "feign", Way("", session=FeignsUpload))
-    honest = run(Case(3, "none", None, 8, 8, 2, protection=protection, release="0.3.0"), "feign")
+    honest = run(Case(3, "none", None, 8, 8, 2, release="0.3.0"), "feign")
     assert sizes(honest[1]) == [8] * 3
 
 

@@ -17,14 +17,10 @@ from tests.gossip.tampering import chain, observe, says
 LIAR, ROUNDS = 1, 5
 
 
-class EightBits(Compressed):
-    protection = 4
-
-
 PUMPS = {
-    "8 bits": lambda: EightBits(4, rounds=ROUNDS),
-    "8 bits, eight members": lambda: EightBits(8, rounds=ROUNDS),
-    "8 bits, parts": lambda: EightBits(4, parts=3, rounds=ROUNDS),
+    "8 bits": lambda: Compressed(4, rounds=ROUNDS),
+    "8 bits, eight members": lambda: Compressed(8, rounds=ROUNDS),
+    "8 bits, parts": lambda: Compressed(4, parts=3, rounds=ROUNDS),
     "cohorts": lambda: Cohorts(30.0, rounds=ROUNDS),
 }
 each_kind = pytest.mark.parametrize("kind", PUMPS)

@@ -1,5 +1,7 @@
 """A member that costs chunks by silence is left out of ever more sums, and nobody is accused."""
 
+from collections import Counter
+
 import pytest
 
 from p2pfl.core.trace import MemberConvicted, Note
@@ -13,7 +15,7 @@ from tests.simulation.told import run_told
 
 def run(lie: str, members: int, rounds: int):
     faults = Schedule((Lie(0.0, 1, lie),))
-    return run_told(Case(1, "none", faults, members, members, rounds, protection=3, release="0.3.0"), 1000)
+    return run_told(Case(1, "none", faults, members, members, rounds, release="0.3.0"), 1000)
 
 
 @pytest.mark.long
@@ -31,16 +33,20 @@ def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
 @pytest.mark.parametrize("lie", ["deny", "obstruct", "frame", "misname", "rival", "ghost", "adverts"])
 def test_a_member_that_hinders_the_others_costs_no_chunk(lie: str) -> None:
     network = run(lie, 4, 5)
-    assert all(outcomes_at(network, place) == ["full"] * 6 for place in (0, 2, 3))
+    outcomes = Counter(outcome for place in (0, 2, 3) for outcome in outcomes_at(network, place))
+    # To find who signs wrong checksums, members leave out one suspect at a time. That one still gets the whole average.
+    suspected = 1 if lie in ("obstruct", "frame") else 0
+    assert outcomes == Counter(full=3 * 6 - suspected, late=suspected)
 
 
-def test_the_center_of_a_star_gets_around_a_leaf_with_false_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("colluders", "void"), [(1, 0), (0, 5)], ids=["uploads are shown", "the leaf is suspended"])
+def test_the_center_of_a_star_gets_around_a_leaf_with_false_checksums(monkeypatch, colluders: int, void: int) -> None:
     monkeypatch.setattr("p2pfl.gossip.group.plan.stars", lambda *_: ((0, (0, 1, 2, 3)),))
-    pump = ProtectedStar(4, rounds=8)
+    pump = ProtectedStar(4, rounds=8, colluders=colluders)
     pump.slanders = frozenset({2})
     pump.start()
     pump.run_rounds(8, 2)
-    assert [record.outcome for record in pump.nodes[0].rounds[:8]] == ["void"] * 5 + ["full"] * 3
+    assert [record.outcome for record in pump.nodes[0].rounds[:8]] == ["void"] * void + ["full"] * (8 - void)
 
 
 def test_a_member_that_always_withholds_costs_few_rounds() -> None:

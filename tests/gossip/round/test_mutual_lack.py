@@ -27,8 +27,8 @@ GROUPS = [(4, ITS_DEPUTY, True), (4, ITS_AGGREGATOR, False), (5, 4, True), (8, I
 each_group = pytest.mark.parametrize(("members", "victim", "masked"), GROUPS)
 
 
-def group(members: int, masked: bool = True, protection: int = 4, **more: object) -> GroupPump:
-    kind = type("Pump", (GroupPump,), {"masked": masked, "protection": protection, **more})
+def group(members: int, masked: bool = True, **more: object) -> GroupPump:
+    kind = type("Pump", (GroupPump,), {"masked": masked, **more})
     return kind(members, 16, rounds=ROUNDS + 1, group_size=members)
 
 
@@ -395,38 +395,6 @@ def test_endless_requests_make_a_member_fetch_an_upload_only_a_few_times():
     assert len(sent) == MAX_COPIES
 
 
-# Less protection
-
-
-@pytest.mark.long_except("4-0-False")
-@pytest.mark.parametrize(("members", "victim", "masked"), GROUPS[:2])
-def test_with_less_protection_nothing_is_forwarded_and_the_lot_decides(monkeypatch, members, victim, masked):
-    pump = group(members, masked, protection=3)
-    sent = watch(pump)
-    deny(monkeypatch, members, victim)
-    withhold(pump, victim, lambda receiver: receiver != victim)
-    ranks = [pump.plan(0).terms(round).leader_rank for round in range(ROUNDS)]
-    drawn = "".join("f" if rank(b"acknowledged", LIAR) < rank(b"acknowledged", victim) else "l" for rank in ranks)
-    assert letters(pump, ROUNDS) == {
-        who: drawn if who == victim else "f" * ROUNDS for who in pump.nodes.keys() - {LIAR}
-    }
-    assert set(drawn) == {"f", "l"}
-    assert not sent
-
-
-def test_with_less_protection_a_request_to_forward_gets_no_answer():
-    pump = group(4, protection=3)
-    sent = watch(pump)
-    pump.start()
-    pump.run(until=lambda: pump.now > 0.5)
-    session = pump.nodes[0].machine.session
-    for named in (session.id, bytes(32)):
-        want = Want(pump.charter.hash(), session.terms.round, named, Part.FORWARDED, LIAR, 2)
-        pump.feed(0, Received(pump.roster[LIAR], want))
-    pump.run()
-    assert not sent
-
-
 # Who survives
 
 MUTUAL = {0: {0, 2, 3}, 1: {1, 2, 3}, 2: {0, 1, 2, 3}, 3: {0, 1, 2, 3}}
@@ -437,7 +405,3 @@ def test_what_a_member_has_seen_itself_comes_before_the_lot(withholders, left_ou
     everybody = frozenset(range(4))
     _, survivors = largest(MUTUAL, range(4), range(4), everybody, lot=lambda who: bytes([who]), withholders=withholders)
     assert everybody.difference(survivors) == {left_out}
-
-
-def test_without_a_lot_the_first_of_the_shortest_acknowledgements_does_not_count():
-    assert largest(MUTUAL, range(4), range(4), frozenset(range(4))) == ((1, 2, 3), (1, 2, 3))

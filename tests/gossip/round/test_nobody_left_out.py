@@ -1,4 +1,4 @@
-"""With `protection = 4`, a leader cannot leave out a member that is here, and a refused honest leader loses nothing."""
+"""A leader cannot leave out a member that is here, and a refused honest leader loses nothing."""
 
 from collections import Counter
 

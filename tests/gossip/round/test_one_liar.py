@@ -38,7 +38,7 @@ from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.survivors import acknowledged, shared
 from tests.gossip.round.false_sums import Star, added
 from tests.gossip.round.liars import Federation, is_upload
-from tests.gossip.tampering import chain, die_at, expect_statement, mean, observe, says
+from tests.gossip.tampering import chain, die_at, expect_statement, observe, says
 from tests.pump import Node
 
 # Keys
@@ -88,12 +88,10 @@ def test_shares_without_owners_and_owners_without_shares_are_left_out() -> None:
 
 
 @pytest.mark.sampled
-@pytest.mark.long_except("new-None-4")
+@pytest.mark.long_except("None-4")
 @pytest.mark.parametrize("members", [4, 5, 8])
 @pytest.mark.parametrize("change_clip", [None, 64.0])
-def test_the_sum_of_an_aggregator_whose_own_update_was_left_out_passes(
-    members: int, change_clip: float | None, protection
-) -> None:
+def test_the_sum_of_an_aggregator_whose_own_update_was_left_out_passes(members: int, change_clip: float | None) -> None:
     pump = type("Changes", (Federation,), {"change_clip": change_clip})(members, rounds=1)
     chain(pump, lambda sender, receiver, message: sender == 1 and is_upload(message))
     pump.finish_round()
@@ -101,7 +99,7 @@ def test_the_sum_of_an_aggregator_whose_own_update_was_left_out_passes(
     for place in right:
         record = pump.nodes[place].rounds[0]
         assert record.outcome == Outcome.FULL
-        assert record.audit == ("compared" if protection else "unbound"), "one chunk's deputy is not in the sum"
+        assert record.audit == "compared", "one chunk's deputy is not in the sum"
         assert change_clip is not None or pump.holds(pump.nodes[place], *right)
         assert not pump.notes(place)
 
@@ -264,14 +262,15 @@ def test_the_center_of_a_star_cannot_sum_with_a_few_of_its_leaves(
         assert pump.nodes[place].error is None
 
 
-@pytest.mark.usefixtures("first_release")
-def test_a_center_that_falsifies_and_keeps_its_checksum_to_itself_has_no_sum_adopted() -> None:
-    pump = Star(5, rounds=2, lies=dict.fromkeys(range(5), added(4, 1)))
+@pytest.mark.parametrize(("colluders", "audit"), [(1, "refuted, lost"), (0, "lost")])
+def test_a_center_that_falsifies_and_keeps_its_checksum_to_itself_has_no_sum_adopted(colluders, audit) -> None:
+    pump = Star(5, rounds=2, colluders=colluders, lies=dict.fromkeys(range(5), added(4, 1)))
     center = pump.plan(0).terms(Round(0)).center
     chain(pump, lambda s, r, m: says(m, Products) and m.statement.signer == center)  # type: ignore[union-attr]
-    pump.finish_round()
-    found = {(node.rounds[0].outcome, node.rounds[0].audit) for place, node in pump.nodes.items() if place != center}
-    assert found == {(Outcome.VOID, "lost")}
+    leaves = [node for place, node in pump.nodes.items() if place != center]
+    pump.start()
+    pump.run(until=lambda: all(leaf.rounds for leaf in leaves))
+    assert {(leaf.rounds[0].outcome, leaf.rounds[0].audit) for leaf in leaves} == {(Outcome.VOID, audit)}
 
 
 # An aggregator that nobody can check
@@ -287,11 +286,10 @@ def keeps_own_part(pump: Federation, deputy: int = 2) -> None:
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("leaves", [False, True])
 @pytest.mark.parametrize("dead", [None, 3])
-@pytest.mark.usefixtures("first_release")
 def test_an_aggregator_that_keeps_its_upload_from_its_deputy_has_no_sum_adopted(
     members: int, leaves: bool, dead: int | None
 ) -> None:
-    """Not even if it then leaves, as if it had died."""
+    """Not even if it then leaves, as if it had died. The deputy's sum takes the place of the false one."""
     if members == 4 and dead is not None:
         pytest.skip("two of four are too few for a sum")
     pump = Federation(members, rounds=1, lies={1: added(4, 2**24)})
@@ -311,13 +309,11 @@ def test_an_aggregator_that_keeps_its_upload_from_its_deputy_has_no_sum_adopted(
     pump.run(until=lambda: all(node.rounds for node in pump.honest(1)), limit=1000)
     right = tuple(place for place in range(members) if place != dead)
     for node in pump.honest(1):
-        assert node.rounds[0].outcome == Outcome.PARTIAL
-        wrong = np.abs(node.adopted[Round(0)] - mean(pump, right, pump.initial)) > 1e-2
-        assert wrong.sum() <= 3
-        assert np.all(node.adopted[Round(0)][wrong] == 0), "the lost chunk stays as it was"
+        assert node.rounds[0].outcome == Outcome.FULL
+        assert pump.holds(node, *right)
 
 
-def test_an_upload_that_got_lost_between_honest_members_accuses_nobody(protection) -> None:
+def test_an_upload_that_got_lost_between_honest_members_accuses_nobody() -> None:
     pump = Federation(4, rounds=1)
     challenged = set()
 
@@ -329,7 +325,7 @@ def test_an_upload_that_got_lost_between_honest_members_accuses_nobody(protectio
     chain(pump, drop)
     pump.finish_round()
     for place, node in pump.nodes.items():
-        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "passed" if protection else "agreed")
+        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "passed")
         assert pump.holds(node, 0, 1, 2, 3)
         assert not pump.notes(place)
 
@@ -337,8 +333,9 @@ def test_an_upload_that_got_lost_between_honest_members_accuses_nobody(protectio
 def test_a_key_of_two_liars_that_no_cipher_takes_is_left_out() -> None:
     """They commit to it towards each other, and nobody else can see that it is none."""
     terms = RoundConfig(
-        bytes(32), tuple(map(PeerId, "abcd")), 0, Round(0), (0, 1, 2, 3), 1, 3, parameters=8, patience=1.0
-    )
+        bytes(32), tuple(map(PeerId, "abcd")), 0, Round(0), (0, 1, 2, 3), 1, 3, parameters=8, patience=1.0,
+        leader_seed=bytes(32), checks_all=True,
+    )  # fmt: skip
     enrolled = Enrolled(terms, None, 0, bytes(32), terms.group, b"")
     masks = MaskTerms(suite("aes"), 32, 8.0, np.random.default_rng(1).bytes)
     members = [Secrets(masks, terms.roster, who, Round(0), b"context") for who in terms.group]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.statements import Adopted, Challenge, Content, Products, Recount, SecondProducts, Vote
+from p2pfl.core.statements import Challenge, Content, Products, Recount, Vote
 from p2pfl.gossip.round.outcome import Outcome
 from tests.gossip.round.false_sums import added
 from tests.gossip.round.liars import Federation, Protected, is_upload
@@ -84,20 +84,9 @@ def test_two_missing_uploads_of_living_members_excuse_no_unchecked_sum() -> None
     assert {node.rounds[0].outcome for node in pump.honest(LIAR, 6, 7)} == {Outcome.PARTIAL}
 
 
-def test_false_checksums_cost_no_sum_that_replaces_a_refuted_one() -> None:
-    """Under this charter the signer of the false sum stays, and takes part in the second check."""
-    pump = type("Sums", (Federation,), {"protection": 2})(4, rounds=1, lies={LIAR: added(4, 77)})
-    pump.lies_told[LIAR] = lambda said: (
-        replace(said, witnessed=(bytes(80),) * 4) if isinstance(said, SecondProducts) else said
-    )
-    chain(pump, lambda s, r, m: s == LIAR and says(m, Adopted), required=False)
-    pump.finish_round()
-    assert all(pump.holds(node, 0, 1, 2, 3) for node in pump.honest(LIAR))
-
-
 def two_deaths(**more):
     """Return a federation in which two survivors die before the check, so that nobody can compare a sum."""
-    pump = type("Sums", (Federation,), {"protection": 4})(8, rounds=2, **more)
+    pump = Federation(8, rounds=2, **more)
     die_at(pump, 3, Challenge)
     die_at(pump, 6, Challenge)
     return pump

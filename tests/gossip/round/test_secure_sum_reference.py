@@ -166,7 +166,7 @@ def masked(pump: Watched, who: int, round: Round, chunk: int) -> bytes:
             keys.append((key, 1 if names[1] > names[0] else -1))
     for key, sign in keys:
         masks = stream(key, position, len(words), size)
-        if pump.protection is not None and key != keys[0][0]:
+        if key != keys[0][0]:
             of_headers = hkdf(key, mine.session, canonical(["p2pfl/header-mask/1", "aes"]))
             masks[:4] = stream(of_headers, position, 4, size)
         words = [word + sign * mask for word, mask in zip(words, masks, strict=True)]
@@ -175,13 +175,12 @@ def masked(pump: Watched, who: int, round: Round, chunk: int) -> bytes:
 
 
 @pytest.mark.sampled
-@pytest.mark.long_except("3-4-32")
+@pytest.mark.long_except("3-32")
 @pytest.mark.parametrize("bits", [32, 16])
-@pytest.mark.parametrize(("members", "protection"), [(3, 4), (4, 4), (5, 4), (8, 4), (4, None), (5, 2), (3, 3)])
+@pytest.mark.parametrize("members", [3, 4, 5, 8])
 def test_every_byte_that_is_uploaded_is_what_the_formulas_say(
-    members: int, bits: int, protection: int | None, monkeypatch: pytest.MonkeyPatch
+    members: int, bits: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Watched, "protection", protection)
     if bits == 16:
         monkeypatch.setattr(Watched, "change_clip", CHANGE_CLIP)
     pump = Watched(members, 37, rounds=2, group_size=members)

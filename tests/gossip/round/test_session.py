@@ -1,30 +1,22 @@
 """What comes late, from the disk, from workers or from members outside, changes no session."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Compute, Persist, WorkKey
 from p2pfl.core.statements import (
-    Acknowledged,
     Advert,
     Enrollment,
     Ready,
     Statement,
     Vote,
-    decode_statement,
-    encode_body,
 )
-from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, encode_header
 from p2pfl.gossip.round.deadlines import RttEstimator
-from p2pfl.gossip.round.enrolled import NO_SESSION, Enrolled, session_id
-from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.release_proof import proof_of, verified_release
+from p2pfl.gossip.round.enrolled import NO_SESSION, session_id
+from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.rules import RoundConfig
 from p2pfl.gossip.round.session import AggregationRound
-from p2pfl.gossip.round.statement_store import Statements
 from tests.gossip.tampering import signed
 from tests.pump import FastKeyring, GroupPump
 
@@ -136,24 +128,3 @@ def test_an_advert_for_an_attempt_that_never_was_is_no_sign_of_taking_part() -> 
     session.take_statement(signed(1, Advert(session.terms.round, 2, 0.0)), 0.0)
     session.take_statement(signed(2, Advert(session.terms.round, 0, 0.0)), 0.0)
     assert (session.took_part(1), session.took_part(2)) == (False, True)
-
-
-@pytest.mark.parametrize("signature", [64, 128])
-@pytest.mark.usefixtures("first_release")
-def test_the_proof_of_the_largest_group_fits_into_a_message(signature: int) -> None:
-    members, statements = tuple(range(64)), Statements()
-    enrolled = Enrolled(replace(session_of_five().terms, group=members), None, 0, bytes(32), members, b"")
-    for who in members:
-        for content in (
-            Vote(Round(0), bytes(32), members),
-            Acknowledged(Round(0), bytes(32), members),
-        ):
-            body = encode_body(content)
-            statements.add(decode_statement(who, body, bytes(signature)))
-    certificate = Certificate.find(enrolled, statements.of(Vote, enrolled.id))
-    assert certificate is not None
-    votes = [each for each in proof_of(certificate, statements) if isinstance(each.content, Vote)]
-    assert len(votes) == 48
-    results = 64 * (100 + signature)
-    plan = 64 * 36 + signature
-    assert len(encode_header(Proof(bytes(32), Round(0), tuple(votes)))) + results + plan <= MAX_MESSAGE_BYTES

@@ -24,8 +24,9 @@ ID = bytes(32)
 def enrolled(session: bytes = ID) -> Enrolled:
     roster = tuple(PeerId(name) for name in "abcd")
     terms = RoundConfig(
-        bytes(32), roster, 0, Round(0), MEMBERS, colluders=1, min_survivors=3, parameters=8, patience=1.0
-    )
+        bytes(32), roster, 0, Round(0), MEMBERS, colluders=1, min_survivors=3, parameters=8, patience=1.0,
+        leader_seed=bytes(32), checks_all=True,
+    )  # fmt: skip
     return Enrolled(terms, None, 0, session, MEMBERS, b"")
 
 

@@ -111,17 +111,21 @@ def test_nobody_waits_for_a_dead_member_as_long_as_its_vector_may_take() -> None
 ALL = frozenset(range(4))
 
 
+def by_place(who: int) -> bytes:
+    return bytes([who])
+
+
 def test_a_living_members_short_acknowledgement_counts_before_a_dead_ones_long_one() -> None:
     """Member 3 died before its chunk came to member 0: with 3 in the sum, chunk 0 would be lost."""
     lists = {0: {0, 1, 2}, 1: set(ALL), 2: set(ALL), 3: set(ALL)}
-    live, survivors = largest(lists, range(4), range(4), ALL - {3})
+    live, survivors = largest(lists, range(4), range(4), ALL - {3}, lot=by_place)
     assert 0 in live
     assert survivors == (0, 1, 2)
 
 
 def test_one_that_says_that_it_received_little_costs_nobody_the_round() -> None:
     lists = {0: {0}, 1: set(ALL), 2: set(ALL), 3: set(ALL)}
-    assert largest(lists, range(4), range(4), ALL) == ((1, 2, 3), (0, 1, 2, 3))
+    assert largest(lists, range(4), range(4), ALL, lot=by_place) == ((1, 2, 3), (0, 1, 2, 3))
 
 
 def test_a_chunk_is_lost_with_its_only_copy() -> None:

@@ -108,7 +108,7 @@ def test_nobody_passes_on_a_statement_that_would_cost_it_the_link() -> None:
 @pytest.mark.parametrize(("masked", "is_other"), [(True, False), (False, False), (False, True)])
 def test_a_ready_for_one_member_alone_costs_no_round(members: int, masked: bool, is_other: bool) -> None:
     """The others get none, or one with other deals."""
-    pump = type("Pump", (GroupPump,), {"masked": masked, "protection": 4})(members, 16, rounds=9, patience=60.0)
+    pump = type("Pump", (GroupPump,), {"masked": masked})(members, 16, rounds=9, patience=60.0)
 
     def told(receiver: int, said: Content) -> Content | None:
         if not isinstance(said, Ready) or receiver == max(set(pump.plan(LIAR).terms(said.round).group) - {LIAR}):

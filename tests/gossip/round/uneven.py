@@ -10,8 +10,6 @@ LIAR, VICTIM, ROUNDS = 0, 3, 3
 class Group(GroupPump):
     """All members in one group. Those in `seconds` train for longer than the rest."""
 
-    protection = 4
-
     def __init__(self, members, masked, seconds=None, rounds=ROUNDS, **charter):
         self.masked, self.seconds = masked, seconds or {}
         super().__init__(members, 2 * members, group_size=members, rounds=rounds, **charter)

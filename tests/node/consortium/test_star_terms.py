@@ -130,7 +130,7 @@ def test_a_job_that_does_not_settle_is_not_said_to_leak_by_it():
 def test_a_draft_has_the_last_sum_under_forwarding_or_on_request(tmp_path):
     assert ring_draft(tmp_path).has_last_sum
     assert ring_draft(tmp_path, forwarding=False, last_sum=True).has_last_sum
-    for chosen in ({"forwarding": False}, {"last_sum": False}, {"masks": "off"}, {"protection": 3}):
+    for chosen in ({"forwarding": False}, {"last_sum": False}, {"masks": "off"}):
         edited = with_settings(ring_draft(tmp_path, **chosen), {}, ["training.rounds=3"])
         assert "last_sum" not in edited.terms()["averaging"]
 

@@ -1,6 +1,7 @@
 """What a training job shows and keeps if members were absent, or if it has failed. A pump replaces the network."""
 
 import json
+import shlex
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,6 +12,7 @@ from p2pfl.commands.text.jobs import describe_job, job_json, list_jobs
 from p2pfl.commands.text.ledger import audit_lines
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import End
+from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.overlay.settle import MAY_DIFFER
@@ -37,9 +39,9 @@ class Killed(BaseException):
 class Training:
     """A job of six rounds in force."""
 
-    def __init__(self, banks, monkeypatch):
+    def __init__(self, banks, monkeypatch, **averaging):
         self.banks, self.monkeypatch = banks, monkeypatch
-        terms = {"training": {"rounds": 6, "local_steps": 1}, "averaging": {"masks": "off"}}
+        terms = {"training": {"rounds": 6, "local_steps": 1}, "averaging": {"masks": "off", **averaging}}
         terms["deadlines"] = {"training": 0}
         self.job = banks["bank-a"].propose(target="default", epsilon="none", tell=print, **terms)
         banks.carry()
@@ -187,6 +189,23 @@ def test_members_continue_without_the_one_that_dropped_out(training, banks, roun
     banks["bank-b"].job(following.id).approve(tell=told.append)
     assert any("is unfinished" in line and finding in line for line in told)
     terms = following.terms()
+    start = flatten(KIND.model_in(training.own[0], terms.files / terms.charter.model.file))
+    assert np.array_equal(start, node.checkpoints[3].base[: len(start)])
+
+
+def test_a_stored_job_with_low_protection_fails_and_names_the_proposal_that_goes_on(banks, monkeypatch):
+    with pytest.MonkeyPatch.context() as earlier_release:
+        earlier_release.setattr(AveragingTerms, "has_low_protection", False)
+        training = Training(banks, monkeypatch, protection=3)
+        node = training.pump.finish().nodes[0]
+        training.kill(0, 4)
+    with pytest.raises(JobFailed, match=r"averaging\.protection is below 4") as refusal:
+        KIND.run(training.own[0], runtime=None)
+    _, _, command = str(refusal.value).partition("run p2pfl ")
+    assert shlex.split(command)[2:] == ["--continue", training.job.id[:8], "--unfinished"]
+
+    terms = banks["bank-a"].propose(continues=training.job, unfinished=True, tell=print).terms()
+    assert terms.charter.averaging.protection == 4
     start = flatten(KIND.model_in(training.own[0], terms.files / terms.charter.model.file))
     assert np.array_equal(start, node.checkpoints[3].base[: len(start)])
 

@@ -56,10 +56,10 @@ def test_a_liar_cannot_hand_over_the_far_average_that_it_has_caused(tmp_path):
         write_proven(Peer.prepare(homes[0]), proof, tmp_path / "taken")
 
 
-@pytest.mark.parametrize(("level", "change"), [(None, None), (4, None), (4, 64.0)])
+@pytest.mark.parametrize("change", [None, 64.0])
 @pytest.mark.parametrize("rounds", [2, 3])
-def test_a_proof_gives_the_average_and_nothing_else_does(level, change, rounds):
-    pump = type("Masked", (GroupPump,), {"masked": True, "protection": level, "change_clip": change})(4, rounds=2)
+def test_a_proof_gives_the_average_and_nothing_else_does(change, rounds):
+    pump = type("Masked", (GroupPump,), {"masked": True, "change_clip": change})(4, rounds=2)
     pump.start()
     pump.run(until=lambda: pump.round_of(0) == rounds)
     last, charter = pump.nodes[0].machine.last_average, (pump.plan(1), pump.keyring(1), pump.masks(1))

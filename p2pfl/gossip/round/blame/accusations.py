@@ -39,7 +39,7 @@ from p2pfl.crypto.masking.projections import add_up, length
 from p2pfl.crypto.masking.session_keys import pair_mask_key
 from p2pfl.gossip.round.blame.conviction import (
     SIGNED_ONCE,
-    SIGNED_ONCE_CHECKED,
+    SIGNED_ONCE_MASKED,
     Conviction,
     Lie,
     signed_once,
@@ -160,7 +160,7 @@ class _MaskedAccusation:
         self.masks = masks.of(enrollment.base)
         self.proof = proof
         attempt = about_attempt(terms.charter, terms.round, enrollment.attempt)
-        self.setting = Setting(masks.suite, terms.roster, attempt, enrolled.id, enrolled.members, opens_headers=True)
+        self.setting = Setting(masks.suite, terms.roster, attempt, enrolled.id, enrolled.members)
         self._advert_digests = dict(zip(enrollment.members, enrollment.adverts, strict=True))
         """The digest of each member's advert in this session."""
 
@@ -310,10 +310,10 @@ def _could_have_begun(terms: RoundConfig, enrollment: Enrollment) -> bool:
 def _kinds_signed_once(groups: Sequence[RoundConfig], masks: MaskTerms | None) -> tuple[type[Content], ...]:
     """Return the types of statements that an honest member never signs twice in this round."""
     if masks is not None:
-        return SIGNED_ONCE_CHECKED
+        return SIGNED_ONCE_MASKED
     if not groups:
         return SIGNED_ONCE
-    return signed_once(groups[0], is_masked=False)  # All groups of a round have the same protections.
+    return signed_once(groups[0], is_masked=False)  # All groups of a round have the same checks.
 
 
 def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]) -> Conviction:

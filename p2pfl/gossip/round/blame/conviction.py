@@ -48,16 +48,14 @@ from p2pfl.gossip.round.rules import RoundConfig
 
 SIGNED_ONCE = Commitments, Headers, Vote, Projection
 """Statements that no honest member signs twice with other contents."""
-SIGNED_ONCE_MASKED = *SIGNED_ONCE, Deal, Ready, Acknowledged, Proposal
+SIGNED_ONCE_MASKED = *SIGNED_ONCE, Deal, Ready, Acknowledged, Proposal, Result, Challenge, Products, Recount
 """What an honest member signs only once under masks."""
-SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
-"""The same with `averaging.protection = 3`. Lower levels omit these, because older releases refuse such proofs."""
 
 
 def signed_once(terms: RoundConfig, *, is_masked: bool) -> tuple[type[Content], ...]:
     """Return the kinds of statements of which a second one convicts its signer in a round."""
     if is_masked:
-        return SIGNED_ONCE_CHECKED if terms.guards.proves_false_sums else SIGNED_ONCE_MASKED
+        return SIGNED_ONCE_MASKED
     return (*SIGNED_ONCE, Challenge, Products, Recount) if terms.checks_all else SIGNED_ONCE
 
 

@@ -4,7 +4,7 @@ A liar can send false checksums to one member only, which then rejects a result 
 than may collude have signed that they checked or computed a result, one of them is honest. The result is then settled:
 this peer takes it, whatever its own check found.
 
-The same signatures prove the average to members that catch up later. Charters of the first release skip this stage.
+The same signatures prove the average to members that catch up later.
 """
 
 from collections import Counter

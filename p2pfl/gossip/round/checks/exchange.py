@@ -16,7 +16,6 @@ from p2pfl.core.statements import DIGEST_BYTES, Adopted, Content, Products, Resu
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.chunks import Checksums
-from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
 from p2pfl.gossip.round.masking.session_secrets import Secrets
@@ -234,7 +233,7 @@ def _have_others_adopted(holdings: ChunkStore, run: int) -> bool:
     """
     context = holdings.context
     adopters = context.statements.of(Adopted, holdings.enrolled.id).keys() & holdings.enrolled.members
-    are_enough = _may_follow_faster_members(context) and len(adopters) > max(1, context.terms.colluders)
+    are_enough = context.is_recounted and len(adopters) > max(1, context.terms.colluders)
     return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.step_timeout, run)
 
 
@@ -243,18 +242,13 @@ def _do_others_recount(holdings: ChunkStore, run: int) -> bool:
 
     That member would give up a right sum if this peer were too slow to confirm it.
     """
-    if not _may_follow_faster_members(holdings.context):
+    if not holdings.context.is_recounted:
         return False
     statements = holdings.context.statements
     session = holdings.enrolled.id
     silent = set(holdings.survivors) - statements.signed(CHECKSUMS[run], session).keys()
     recounters = statements.signed(RECOUNTS[run], session).keys()
     return len(silent) == 1 and bool(recounters - silent)
-
-
-def _may_follow_faster_members(context: Context) -> bool:
-    """Return whether the charter has that rule. It applies only to groups that recount."""
-    return context.is_recounted and context.terms.guards.keeps_step
 
 
 def _checksum_work(

@@ -42,7 +42,7 @@ class _OpenedPair(NamedTuple):
 
 
 class HeaderCheck:
-    """The check for one set of survivors. It runs only for masked sums with `averaging.protection`.
+    """The check for one set of survivors. It runs only for masked sums.
 
     Args:
         context: this peer's state of the round, with all signed statements that it has received.

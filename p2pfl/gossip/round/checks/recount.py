@@ -4,7 +4,7 @@ Checksums are missing if a survivor dies, and a lying signer could wait for that
 add up the uploads again, and sign which results are right. A result counts once more members than may collude vouch for
 it, its signer among them. Otherwise it is given up, and another member may sum the chunk again.
 
-From `averaging.protection = 3` on, one witness makes all survivors compare a result, and enough convict its signer.
+One witness makes all survivors compare a result, and enough convict its signer.
 
 One masked upload may be missing: the result less all others must match the commitment to it.
 """
@@ -95,11 +95,9 @@ class Recount:
         context = self.context
         stage = context.deadlines.step_timeout
         context.set_for_transfer(Wait.RECOUNT, self.enrolled, COMPARE_STAGES * stage, EXTRA_VECTORS, run)
-        others_lag = 0.0
-        if context.terms.guards.keeps_step:  # `averaging.protection = 4`
-            # A liar can make this peer stop waiting for checksums early, by seeming dead to it alone. The other members
-            # begin their recount only at the deadline for checksums, so add the time that is left until then.
-            others_lag = context.deadlines.left(Wait.VERDICTS, run)
+        # A liar can make this peer stop waiting for checksums early, by seeming dead to it alone. The other members
+        # begin their recount only at the deadline for checksums, so add the time that is left until then.
+        others_lag = context.deadlines.left(Wait.VERDICTS, run)
         context.set_for_transfer(Wait.RECOUNTED, self.enrolled, others_lag + DECIDE_STAGES * stage, EXTRA_VECTORS, run)
 
     def _lacks_two(self, chunks: list[int], run: int) -> bool:
@@ -243,17 +241,8 @@ class Recount:
         from_signer_on = (*members[place:], *members[:place])
         able = set(self.survivors) - silent - {signer}
         candidates = [who for who in from_signer_on if who in able]
-        return tuple(candidates[: self._recounter_count(silent, run)])
-
-    def _recounter_count(self, silent: set[int], run: int) -> int:
-        """Return how many recounters a result needs, so that enough remain if all colluders are among them."""
-        count = 2 * confirmations_needed(self.context)
-        if self.context.terms.guards.keeps_step:  # `averaging.protection = 4`
-            return count
-        # The lower levels of protection save a recounter if a survivor has signed no checksums. They take that survivor
-        # for one of the faulty members, so that one fewer of these can be among the recounters.
-        without_checksums = silent.difference(self.context.statements.of(CHECKSUMS[run], self.enrolled.id))
-        return count - 1 if without_checksums else count
+        count = 2 * confirmations_needed(self.context)  # Enough remain if all colluders are among them.
+        return tuple(candidates[:count])
 
     def _silent(self, chunk: int, run: int) -> set[int]:
         """Return the survivors that took no part in the check of a result; never its signer."""
@@ -297,10 +286,7 @@ class Recount:
         Nobody counts the confirmation of a result's own signer. But a chunk's aggregator and its deputy may both have
         signed the same sum. Then each may take itself for the signer, and wait for the other to confirm it.
         """
-        terms = self.context.terms
-        if not terms.guards.keeps_step:  # This rule is part of `averaging.protection = 4`.
-            return []
-        return [chunk for chunk in chunks if self._signed(chunk).signer == terms.me]
+        return [chunk for chunk in chunks if self._signed(chunk).signer == self.context.terms.me]
 
     def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
         """Take the outcome of a computation that `_Comparisons` has started."""

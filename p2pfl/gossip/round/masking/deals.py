@@ -85,9 +85,6 @@ class Setting:
         attempt: the result of `about_attempt`.
         session: the session's id.
         members: of the session, ascending.
-        opens_headers: whether headers are masked with separate keys. A *header* is a few numbers before each chunk of
-            a vector, such as the member's weight. If their sum is wrong, members can then reveal these keys to find
-            the liar, and the vectors stay hidden.
     """
 
     suite: Suite
@@ -95,7 +92,6 @@ class Setting:
     attempt: bytes
     session: bytes
     members: tuple[int, ...]
-    opens_headers: bool
     _header_keys: dict[bytes, bytes] = field(default_factory=dict, init=False, repr=False, compare=False)
     """The cache of `header_key`, by pair key."""
 
@@ -104,10 +100,14 @@ class Setting:
         return canonical([self.attempt, self.roster[who]])
 
     def header_key(self, pair_key: bytes) -> bytes:
-        """Return the key that masks the headers of two members; empty unless `opens_headers` is set."""
-        if self.opens_headers and pair_key not in self._header_keys:
+        """Return the key that masks the headers of two members.
+
+        A *header* is a few numbers before each chunk of a vector, such as the member's weight. If their sum is wrong,
+        members reveal these keys to find the liar, and the vectors stay hidden.
+        """
+        if pair_key not in self._header_keys:
             self._header_keys[pair_key] = header_mask_key(self.suite, pair_key, self.session)
-        return self._header_keys.get(pair_key, b"")
+        return self._header_keys[pair_key]
 
     def with_header_keys(self, masks: tuple[Mask, ...], self_keys: Collection[bytes]) -> tuple[Mask, ...]:
         """Add its header key to each pair mask. A mask whose key is in `self_keys` is a self mask, and gets none."""
@@ -125,7 +125,7 @@ class Setting:
         So a header key that is revealed can be checked without the pair key itself.
         """
         low, high = sorted((self.roster[one], self.roster[other]))
-        digest = self.suite.hash(key_digest + header_key) if header_key else key_digest
+        digest = self.suite.hash(key_digest + header_key)
         return commit(self.suite, PAIR, canonical([self.session, low, high]), digest)
 
     def verify_seed(self, who: int, seed: bytes, commitment: bytes) -> None:

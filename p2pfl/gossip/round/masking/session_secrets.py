@@ -56,16 +56,7 @@ class Secrets:
         setting: what everybody knows of the session. Its id and its members are empty until `begin`.
     """
 
-    def __init__(
-        self,
-        terms: MaskTerms,
-        roster: Sequence[PeerId],
-        me: int,
-        round: Round,
-        context: bytes,
-        *,
-        opens_headers: bool = False,
-    ) -> None:
+    def __init__(self, terms: MaskTerms, roster: Sequence[PeerId], me: int, round: Round, context: bytes) -> None:
         """Draw fresh secrets.
 
         Args:
@@ -74,13 +65,12 @@ class Secrets:
             me: this peer's place.
             round: the round's number.
             context: bytes that name this attempt to form a session, so that commitments hold for no other attempt.
-            opens_headers: whether the headers of chunks are masked with separate keys; see `open_headers`.
         """
         self._terms = terms
         self._roster = roster
         self._me = me
         self._round = round
-        self.setting = Setting(terms.suite, roster, context, session=b"", members=(), opens_headers=opens_headers)
+        self.setting = Setting(terms.suite, roster, context, session=b"", members=())
         agreement = terms.suite.agreement
         self._mask_key: KeyPair = key_pair(agreement, terms.entropy(SECRET_BYTES))
         self._wrap_key: KeyPair = key_pair(agreement, terms.entropy(SECRET_BYTES))

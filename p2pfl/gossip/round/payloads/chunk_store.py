@@ -441,10 +441,10 @@ class ResultChoice:
     def summands(self, chunk: int, certificate: Certificate | None) -> bytes | None:
         """Return the hash by which a chunk's result must name its summands; None while its inputs are missing.
 
-        These are the certificate, and each survivor's signed `Commitments`: the hashes of its chunks. Some charters add
+        These are the certificate, and each survivor's signed `Commitments`: the hashes of its chunks. Masked sums add
         its signed `Headers`, the few masked numbers before each chunk.
         """
-        if not self._context.is_recounted or not self._context.terms.guards.proves_false_sums:
+        if not self._context.is_recounted:
             return _NO_SUMMANDS
         statements = self._context.statements
         session = self._enrolled.id
@@ -464,14 +464,14 @@ class ResultChoice:
         """Return whether so many members have begun to check a deputy's result that one of them must be honest.
 
         A member begins a check by signing a `Challenge`. Its timeouts may be much shorter than this peer's, so this
-        peer must join in now, or its checksums would come too late. The rule holds from `averaging.protection = 4` on.
+        peer must join in now, or its checksums would come too late.
         """
         terms = self._context.terms
         challenges = self._context.statements.of(Challenge, self._enrolled.id)
         challengers = [who for who in self._enrolled.members if who in challenges]
         checking_this_result = sum(has_digest_of(challenges[who].digests, content) for who in challengers)
         possible_liars = max(1, terms.colluders)  # Even where nobody colludes, one member may lie.
-        return terms.guards.keeps_step and checking_this_result > possible_liars
+        return checking_this_result > possible_liars
 
     def set_aside(self, chunk: int) -> None:
         """Make a chunk's signed result the spare one, so that the other signer's can take its place."""

@@ -128,8 +128,6 @@ class Agree:
     def _pass_on_commitments(self, suspects: Collection[int]) -> list[Effect]:
         """Send all members what suspects have signed about their uploads, so that two versions of it are noticed."""
         context = self.context
-        if not context.terms.guards.proves_lies:
-            return []
         statements = []
         for kind in (Commitments, Headers):
             by_signer = context.statements.signed(kind, self.enrolled.id)
@@ -237,10 +235,9 @@ class Agree:
         """Run the clock of the wait for a better proposal. It lasts two stages, in which the next leader proposes."""
         deadlines = self.context.deadlines
         # The next leader itself waits for missing lists, until `PROPOSE_ANYWAY`, and a liar can keep a list missing.
-        # With the defense `awaits_slow`, the two stages therefore begin only when that leader is free to propose.
+        # The two stages therefore begin only when that leader is free to propose.
         is_leader_free = not is_list_missing or deadlines.is_due(Wait.PROPOSE_ANYWAY)
-        is_clock_running = is_leader_free or not self.context.terms.guards.awaits_slow
-        return deadlines.lasts(Wait.LARGER, holds=is_clock_running, seconds=2 * deadlines.step_timeout)
+        return deadlines.lasts(Wait.LARGER, holds=is_leader_free, seconds=2 * deadlines.step_timeout)
 
     def sign_vote(self) -> list[Effect]:
         """Sign the vote, now that it is on the disk."""
@@ -252,7 +249,7 @@ class Agree:
         """Send this peer's statements to members that voted differently. A liar may have sent them other versions."""
         context = self.context
         session = self.enrolled.id
-        if self.voted is None or not context.terms.guards.proves_lies:
+        if self.voted is None:
             return []
         votes = context.statements.of(Vote, session).items()
         others = {who for who, vote in votes if vote.survivors != self.voted} - self._compared
@@ -285,8 +282,7 @@ class Agree:
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
         # Ties between lists are broken by a random order of the members that all share. It is drawn with a fixed label,
         # and not with the session's id, which the last member to enroll can choose.
-        draws_lots = self.context.terms.guards.draws_lots
-        tie_break_key = partial(self.context.rank, b"acknowledged") if draws_lots else None
+        tie_break_key = partial(self.context.rank, b"acknowledged")
         members = self.enrolled.members
         aggregators = self.enrolled.aggregators
         return largest(
@@ -330,7 +326,7 @@ class Agree:
             return True
         # A tie is broken by a common random order, so that voting first gains a liar nothing. `best` follows that
         # order, and is the same at all peers once they have all acknowledgements.
-        is_tie_break_common = self.context.terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
+        is_tie_break_common = len(lists) == len(self.enrolled.aggregators)
         if is_tie_break_common and len(proposed) == len(best) and proposed != best:
             return True
         return self._is_unfair(proposed, best)

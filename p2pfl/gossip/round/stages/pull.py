@@ -232,17 +232,10 @@ class Pull:
           peer is ready, and blame this peer.
         """
         terms = self.context.terms
-        kind: type[Content]
-        # `guards` are the protections that the charter's `averaging.protection` turns on.
-        is_ready = terms.me in self.context.statements.of(Ready, session)
-        if is_ready:
-            kind = Ready
-            asks_back = terms.guards.awaits_slow  # from level 2
-        else:
-            kind = Deal
-            asks_back = terms.guards.keeps_step  # at level 4
-        if have.session != session or not asks_back:
+        if have.session != session:
             return []
+        is_ready = terms.me in self.context.statements.of(Ready, session)
+        kind = Ready if is_ready else Deal
         their_bits = dict(zip(terms.kinds, have.held, strict=False)).get(kind, 0)
         lacking_bits = their_bits & ~self._held_bits(kind, attempt, session, None)
         lacked_last_time = self._lacked_bits.pop(sender, 0)

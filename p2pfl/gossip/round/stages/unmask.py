@@ -143,8 +143,6 @@ class Unmask:
         """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""
         context = self.context
         enrolled = self.certificate.enrolled
-        if not context.terms.guards.proves_lies:
-            return []
         returned = context.statements.signed(ReturnedShares, enrolled.id).values()
         for who in self._secrets.false_dealers - context.convictions.keys():
             advert = context.statements.signed(Advert, enrolled.attempt)[who]

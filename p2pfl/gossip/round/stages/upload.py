@@ -237,7 +237,7 @@ class Upload:
         return effects + self._sign_commitments(holdings)
 
     def _sign_commitments(self, holdings: ChunkStore) -> list[Effect]:
-        """Sign the hashes of all chunks, and their headers if the charter has these checked."""
+        """Sign the hashes of all chunks, and under masks their headers."""
         context = self.context
         round = context.terms.round
         session = holdings.enrolled.id

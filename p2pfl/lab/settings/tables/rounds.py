@@ -14,7 +14,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pfl.core.algorithm_traits import stored_algorithm
 from p2pfl.core.settings import Settings
-from p2pfl.core.terms import MAX_EPSILON, PROTECTION, AveragingTerms, Deadlines, ExampleTerms, TrainingTerms
+from p2pfl.core.terms import MAX_EPSILON, AveragingTerms, Deadlines, ExampleTerms, TrainingTerms
 from p2pfl.core.topology_names import NAMED_GRAPHS
 from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.settings.given_graph import graph_from, graphs_as_text, is_graph_text
@@ -108,8 +108,7 @@ class Averaging(AveragingTerms):
             would. With false, peers settle.
         join: whether those sums take the last fifth of the rounds, as they do if this is left out. With false, there is
             only one, and peers settle if it fails.
-        protection: the level of protection against dishonest members, on the engine simnet. Leave it out for the
-            highest, which new charters have.
+        protection: leave it out; 4 is the only level that runs.
         bounds: which norm bounds may change an average. `agreed`: only that of `training.clip_norm`. `measured`:
             without it, a peer clips an average far beyond its own updates. Leave it out for no measured bound.
     """
@@ -184,11 +183,6 @@ class Averaging(AveragingTerms):
     def has_group_protocol(self) -> bool:
         """Whether peers sum in groups or stars, by the protocol of real peers."""
         return self.has_stars or self.topology in ("groups", "stars")
-
-    @property
-    def can_combine(self) -> bool:
-        """Whether the other settings allow `combine_groups`. Here `protection` is the highest unless it is set."""
-        return not self.is_graph and self.protection in (None, PROTECTION)
 
 
 class ExamplePrivacy(ExampleTerms):

@@ -20,7 +20,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import PrivacyTerms
+from p2pfl.core.terms import PROTECTION, PrivacyTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.trainers.make_trainer import verify_private_script
@@ -279,6 +279,7 @@ def changed_terms(before: Charter, given: JobFile, tell: Callable[[str], None]) 
         values.pop(key, None)
     if before.has_last_sum and not before.averaging.settle_rounds:  # `without_fallback` decides that anew.
         del values["averaging"]["settle_rounds"]
+    values["averaging"]["protection"] = PROTECTION  # The earlier job may have a level that no longer runs.
     inherits_bits = "bits" not in (given.averaging or {})
     values["averaging"] = with_exact_words(values["averaging"], tell if inherits_bits else lambda _: None)
     if (given.averaging or {}).get("topology") not in (None, before.averaging.topology):

@@ -27,7 +27,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE, SERIES_FILE, TERMS_FILE
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms import LOW_PROTECTION, AveragingTerms
 from p2pfl.core.text import counted, quoted
 from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict
@@ -82,7 +82,7 @@ from p2pfl.node.jobs.training.round_log import begin_log
 from p2pfl.node.jobs.training.settled_model import agrees_with_result
 from p2pfl.node.jobs.training.star_price import graph_warnings
 from p2pfl.node.jobs.training.summary import summarize, training_facts
-from p2pfl.node.jobs.training.unfinished import average_rounds
+from p2pfl.node.jobs.training.unfinished import average_rounds, trained_rounds
 from p2pfl.node.jobs.training.verdict import (
     has_local_bound,
     has_several_groups,
@@ -268,6 +268,8 @@ class Training(Kind[Charter]):
         home = home_of(job)
         charter = job.charter
         if not has_finished(home.run_path, charter):
+            if charter.averaging.has_low_protection:
+                raise JobFailed(f"{LOW_PROTECTION}; {_step_to_new_job(job)}")
             runtime.progress(WAITS_FOR_SCRIPT if charter.is_script else "loading the data")
             from p2pfl.gossip.group.events import JoinFailed  # noqa: PLC0415 - only a running job needs it
             from p2pfl.gossip.sharing.machine import NotEvaluated  # noqa: PLC0415 - only a running job needs it
@@ -434,6 +436,14 @@ def _verify_series(job: Job[Charter]) -> None:
             f"a series without DP, or above epsilon {SAFE_EPSILON:g} in total, needs all members in one sum; propose "
             f"it with --topology groups --set averaging.group_size={charter.size}, or with a low --epsilon"
         )
+
+
+def _step_to_new_job(job: OwnJob[Charter]) -> str:
+    """Return the proposal that goes on from where a job stands."""
+    propose = f"p2pfl propose {quoted(job.home.path)}"
+    if trained_rounds(job.folder / RUN_FOLDER, job.charter.task.all_member_rounds):
+        return f"to go on from its last model, run {propose} --continue {job.id[:8]} --unfinished"
+    return f"run {propose} --like {job.id[:8]}"
 
 
 def _verify_files(job: Job[Charter]) -> None:

@@ -15,7 +15,8 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Machine, Vector
-from p2pfl.core.terms import ABSENT
+from p2pfl.core.terms import ABSENT, LOW_PROTECTION
+from p2pfl.core.text import quoted
 from p2pfl.core.trace import Event, PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.core.vector_layout import VectorLayout
@@ -51,6 +52,7 @@ from p2pfl.node.jobs.training.kept_split import for_training
 from p2pfl.node.jobs.training.member_data import data_of, member_weight, noisy_count, trainer_of
 from p2pfl.node.jobs.training.script.task import link_of, with_script
 from p2pfl.node.jobs.training.shared_statistics import SharedStatistics
+from p2pfl.node.monitoring.advice import protection_step
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 
@@ -158,6 +160,8 @@ class Peer:
             own_membership(home, charter, signer.identity)
         federation = open_federation(home.charter_path)
         charter = federation.charter
+        if trains and charter.averaging.has_low_protection:
+            raise InvalidConfig(f"{home.charter_path}: {LOW_PROTECTION}; {protection_step(quoted(home.path))}")
         # Pin the run's folder, so that it stays the same even if the charter's file is replaced.
         home = replace(home, run=home.run_path)
         signer = signer or home.signer(charter.security.suite)
