@@ -72,7 +72,7 @@ def train(folder: Path, rows: int) -> str:
     terms = {"kind": "vertical", "action": "train", "target": "y", "model": "trees", "held_out": HELD_OUT}
     settings = {"trees": TREES, "depth": DEPTH, "rate": RATE, "lookups": rows, "tags": "transfers"}
     job = Consortium(folder / "bank").propose(terms | settings, options={"id": "id"}, tell=print)
-    at_shop = Consortium(folder / "shop").job(job.id, patience=600).approve(id="id", tell=print)
+    at_shop = Consortium(folder / "shop").job(job.id, patience=600).approve(id="id", consent="transfers", tell=print)
     while job.state.is_open or at_shop.state.is_open:
         time.sleep(0.5)
     return job.id

@@ -69,7 +69,7 @@ def match_between_peers(ids: int, tags: str, suite_name: str) -> Cost:
             start = time.process_time()
             terms = {"kind": "vertical", "action": "match", "most_ids": ids, "tags": tags}
             job = Consortium(folder / "bank").propose(terms, options={"id": "id"})
-            theirs = Consortium(folder / "shop").job(job.id, patience=600).approve(id="id")
+            theirs = Consortium(folder / "shop").job(job.id, patience=600).approve(id="id", consent="transfers")
             command_seconds = time.process_time() - start
             while job.state.is_open or theirs.state.is_open:
                 time.sleep(0.5)

@@ -30,8 +30,6 @@ MIN_COUNTED_IDS = 10
 """The fewest ids with which a label holder may count the common people. It could still pad its list with false ids."""
 MAX_IDS = 20_000_000
 """The most ids of a member. A million take about 400 MB."""
-MANY_IDS = 20_000
-"""If the label holder has at least so many ids, they are by default matched by oblivious transfers; see `tags`."""
 USUAL_STEPS = 4
 """How many scores of one person a partner gives a label holder, over all their jobs, without further consent.
 Each is a linear equation about that person's inputs, and as many as there are inputs would reveal them all."""
@@ -56,7 +54,8 @@ class VerticalTerms(Settings):
         holder: the label holder, which proposes the job.
         most_ids: partners refuse more ids from the label holder, so that it cannot list all telephone numbers.
         tags: how ids are matched: on the `curve`, or by oblivious `transfers`, which are faster for large tables,
-            but under which a label holder that cheats is not bound by `most_ids`. None is the curve.
+            but under which a label holder that cheats is not bound by `most_ids`, so each partner must consent. None
+            is the curve.
         id_parts: the columns that make up an id.
         person: the numbers of those of them that name a person, from 1; None if each id is a person of its own.
         keep: what the cleaning of ids leaves alone: inner spaces, letter case, leading zeros.
@@ -264,21 +263,17 @@ class Choices(Settings):
     Attributes:
         id: its column of ids, or the columns that make one up, in the same order as at the other members.
         person: those of them that name a person. Only the label holder gives this, when it proposes.
-        consent: to open leaves of `trees`, to `more-steps` than `USUAL_STEPS`, or to naming its columns in `reasons`.
+        consent: to open leaves of `trees`, to `more-steps` than `USUAL_STEPS`, to naming its columns in `reasons`, or to
+            matching ids by `transfers`.
         columns: those that the model may use; by default all usable ones. One text may list several with commas.
         not_monotone: its numbers whose points may rise and fall although the scorecard is monotone.
     """
 
     id: Annotated[tuple[Text, ...], Field(max_length=8), LISTED] = ()
     person: Annotated[tuple[Text, ...], Field(max_length=8), LISTED] = ()
-    consent: Annotated[tuple[Literal["trees", "more-steps", "reasons"], ...], LISTED] = ()
+    consent: Annotated[tuple[Literal["trees", "more-steps", "reasons", "transfers"], ...], LISTED] = ()
     columns: Annotated[tuple[Text, ...], SPLIT_AT_COMMAS] = ()
     not_monotone: Annotated[tuple[Text, ...], SPLIT_AT_COMMAS] = ()
-
-
-def usual_tags(terms: VerticalTerms, holder_ids: int) -> Literal["curve", "transfers"]:
-    """Return the kind of tags for a job whose proposer names none."""
-    return "transfers" if holder_ids >= MANY_IDS and terms.action != "count" else "curve"
 
 
 def with_picked_columns(choices: Choices, terms: VerticalTerms, member: str) -> Choices:

@@ -33,10 +33,12 @@ def vertical_fields(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
     fields = [replace(forms.IDS, kind="ordered", count=terms.id_parts, hint=hint)]
     if terms.has_target:
         fields.append(forms.OWN_COLUMNS)
-    if terms.action == "train" and not is_holder:
-        consents = ["trees", "more-steps"] if terms.has_trees else ["more-steps"]
-        if terms.partner_reasons:
-            consents.append("reasons")
+    consents = ["transfers"] if terms.has_transfer_tags else []
+    if terms.action == "train":
+        consents += ["trees", "more-steps"] if terms.has_trees else ["more-steps"]
+    if terms.partner_reasons:
+        consents.append("reasons")
+    if consents and not is_holder:
         fields.append(replace(forms.VERTICAL_CONSENT, choices={each: forms.CONSENTS[each] for each in consents}))
     return tuple(fields)
 

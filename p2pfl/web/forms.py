@@ -125,11 +125,11 @@ CONSENTS = {
     "trees": "open leaves, which show the proposer your answers to the trees for each scored person",
     "more-steps": "more scores for each person than usual",
     "reasons": "naming the columns that speak most against each person",
+    "transfers": "matching by oblivious transfers, with which a cheating proposer can test any number of ids",
 }
 VERTICAL_CONSENT = Field("options.consent", "I agree", "choices", choices=CONSENTS)
 TAGS = {
-    "": "as suits the size of the table",
-    "curve": "on a curve, which limits what a cheater can test",
+    "": "on a curve, which limits what a cheater can test",
     "transfers": "by oblivious transfers, faster for large tables",
 }
 KEPT_IN_IDS = {"zeros": "leading zeros", "case": "capital letters", "spaces": "inner spaces"}

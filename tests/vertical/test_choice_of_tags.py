@@ -2,20 +2,20 @@
 
 import pytest
 
-from p2pfl.node.consortium.client import Consortium
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.vertical import terms
+from p2pfl.web.approval import vertical_fields
 from tests.living import Living, make_consortium
+from tests.node.consortium.offline import Offline
 from tests.vertical.members import write_csv
 
 
 @pytest.fixture
-def bank(tmp_path, monkeypatch) -> Consortium:
-    """A member with 30 ids, which count as many."""
-    monkeypatch.setattr(terms, "MANY_IDS", 30)
-    members = Living(make_consortium(tmp_path, ("bank", "shop")))
-    members.add_dataset("bank", "people", write_csv(tmp_path / "bank.csv", {"id": range(1, 31)}))
-    return members["bank"]
+def members(tmp_path):
+    members = Offline(make_consortium(tmp_path, ("bank", "shop")))
+    for name in ("bank", "shop"):
+        members.add_dataset(name, "people", write_csv(tmp_path / f"{name}.csv", {"id": range(1, 20_001)}))
+    return members
 
 
 def proposed(bank, action="match", tell=lambda _: None, **keys):
@@ -27,12 +27,20 @@ def tags_of(job):
     return job.terms().charter.terms()["vertical"].get("tags", "left out")
 
 
-def test_many_ids_take_transfers_unless_the_proposer_wants_the_curve(bank):
-    assert tags_of(proposed(bank)) == "transfers"
-    on_curve = proposed(bank, tags="curve")
-    assert tags_of(on_curve) == "left out"
-    assert tags_of(bank.propose(like=on_curve.id)) == "left out"
-    assert tags_of(proposed(bank, "count")) == "left out"
+def test_also_many_ids_are_matched_on_the_curve(members):
+    assert tags_of(proposed(members["bank"])) == "left out"
+    assert tags_of(proposed(members["bank"], tags="curve")) == "left out"
+
+
+def test_transfers_need_the_consent_of_each_partner(members):
+    job = proposed(members["bank"], tags="transfers")
+    members.carry()
+    at_shop = members["shop"].job(job.id)
+    with pytest.raises(InvalidConfig, match="add --consent transfers"):
+        at_shop.approve("people", id="id")
+    assert "shop" not in at_shop.approved
+    assert list(vertical_fields(at_shop.terms(), is_holder=False)[-1].choices) == ["transfers"]
+    assert "shop" in at_shop.approve("people", id="id", consent="transfers").approved
 
 
 @pytest.mark.long
@@ -47,10 +55,10 @@ def test_three_peers_match_untidy_ids_of_unequal_tables_although_one_is_killed(t
         for name, column in cells.items():
             living.add_dataset(name, "people", write_csv(tmp_path / f"{name}.csv", {"id": column}))
         living.start()
-        job = proposed(living["bank"])
+        job = proposed(living["bank"], tags="transfers")
         assert tags_of(job) == "transfers"
         for partner in ("shop", "telco"):
-            living.approve(job, partner, dataset="people", id="id")
+            living.approve(job, partner, dataset="people", id="id", consent="transfers")
         at_shop = JobFolder(living.folders["shop"] / "jobs" / job.id)
         is_matching = lambda: at_shop.step and at_shop.step.text in ("hiding the ids", "matching")  # noqa: E731
         living.until(lambda: is_matching() or at_shop.result, "the shop matches")

@@ -18,7 +18,7 @@ from p2pfl.vertical.crypto import cuckoo
 from p2pfl.vertical.crypto.tag_table import cells_of
 from p2pfl.vertical.crypto.transfer_tags import Coding, Matrix
 from p2pfl.vertical.rehearsal import sides_of
-from p2pfl.vertical.terms import VerticalTerms, usual_tags
+from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.verdict import judge_vertical
 from tests.vertical.members import NAMES, Run, people_of, play, run, terms_of
 from tests.vertical.plain_tags import Plain, number
@@ -251,9 +251,7 @@ def test_names_that_begin_alike_are_told_apart_and_none_counts_twice():
             matching._places_of(np.array(wrong, np.uint64).view("V16")[:, 0], own)
 
 
-def test_transfers_are_usual_for_large_tables_and_never_serve_a_count():
-    assert [usual_tags(terms_of("match"), ids) for ids in (19_999, 20_000)] == ["curve", "transfers"]
-    assert usual_tags(terms_of("count"), 10**6) == "curve"
+def test_transfers_never_serve_a_count():
     with pytest.raises(InvalidConfig, match="which ids are counted"):
         validate(VerticalTerms, {"action": "count", "holder": "bank", "most_ids": 9, "tags": "transfers"}, "the job")
 

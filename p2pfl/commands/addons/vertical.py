@@ -104,6 +104,8 @@ def _propose(action: str, parameters: dict[str, Any]) -> None:
     if not given["as_json"]:
         show_proposed(job)
         say("each adds --id COLUMN")
+        if job.terms().charter.vertical.has_transfer_tags:
+            say("a partner that accepts matching by transfers also adds --consent transfers")
         if given.get("model") == "trees":
             say("to export the trees, you need their leaves; for that, each partner also adds --consent trees")
         if given.get("partner_reasons"):

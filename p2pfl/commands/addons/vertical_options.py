@@ -41,7 +41,7 @@ Tags = Annotated[
     str | None,
     typer.Option(
         help="How ids are matched: curve, or transfers, which is faster for large tables, but lets a malicious label "
-        "holder test any ids. Default: transfers from 20,000 ids on."
+        "holder test any ids. So each partner must add --consent transfers. Default: curve."
     ),
 ]
 Monotone = Annotated[

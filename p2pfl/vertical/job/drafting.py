@@ -14,7 +14,7 @@ from p2pfl.core.settings import validate
 from p2pfl.node.jobs.kind import Request, Values
 from p2pfl.vertical import summary
 from p2pfl.vertical.job.own_table import people_in
-from p2pfl.vertical.terms import MAX_IDS, VerticalTerms, usual_tags
+from p2pfl.vertical.terms import MAX_IDS, VerticalTerms
 
 ROOM_FOR_IDS = 1.1
 """The label holder's table may grow by this factor between the proposal and the start."""
@@ -30,9 +30,8 @@ def draft_vertical(request: Request) -> tuple[str, Values]:
     own_people = cache(partial(people_in, request.dataset, terms, request.options, is_holder=True))
     if "most_ids" not in request.values:
         terms = terms.model_copy(update={"most_ids": _most_ids_for(len(own_people().ids))})
-    tags = terms.tags or usual_tags(terms, len(own_people().ids))
-    # Terms without `tags` mean the curve.
-    terms = terms.model_copy(update={"tags": None if tags == "curve" else tags})
+    if terms.tags == "curve":  # Terms without `tags` mean the curve.
+        terms = terms.model_copy(update={"tags": None})
     if terms.has_trees:
         terms = terms.model_copy(update={"needs_p2pfl_0_3": True})
     if terms.id_parts > 1 or request.options.person:  # Settle which columns of the id name a person.

@@ -103,6 +103,11 @@ class VerticalKind(Kind[VerticalCharter]):
         terms.verify_partners(job.charter.names())
         if terms.scheme == "paillier":
             paillier.library()  # Raises if the extra is not installed.
+        if terms.has_transfer_tags and not is_holder and "transfers" not in job.options.consent:
+            raise InvalidConfig(
+                f"with --tags transfers, {terms.holder} can test any number of guessed ids if it cheats; ask for a "
+                "job without that option, or add --consent transfers"
+            )
         verify_consent(job)
         people = own_people(job)
         if is_holder and (fault := too_few_ids(terms, len(people.ids))):

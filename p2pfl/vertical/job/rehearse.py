@@ -37,7 +37,7 @@ from p2pfl.vertical.report import Report
 from p2pfl.vertical.rows.ids import uniform_hashes
 from p2pfl.vertical.rows.people import People, read_people
 from p2pfl.vertical.rows.persons import persons_of, with_person
-from p2pfl.vertical.terms import MAX_IDS, MAX_MEMBERS, Choices, VerticalTerms, usual_tags, with_picked_columns
+from p2pfl.vertical.terms import MAX_IDS, MAX_MEMBERS, Choices, VerticalTerms, with_picked_columns
 from p2pfl.vertical.value import unknown_values_note
 
 CARD = "scorecard.csv"
@@ -92,10 +92,7 @@ def rehearse_files(
             members[name] = _read_partner(name, path, agreed, partner, its_options, overrides[name])
     for warning in members[agreed.holder].warnings:
         warn(warning)
-    # Two terms default to what suits the label holder's table: which id columns name a person, and `tags`, the method
-    # by which ids are matched.
     agreed = with_person(agreed, members[agreed.holder], holder_choices.person)
-    agreed = agreed.model_copy(update={"tags": agreed.tags or usual_tags(agreed, len(members[agreed.holder].ids))})
 
     with ThreadPoolExecutor(allowed_cores()) as pool, CurveWorkers(allowed_cores()) as workers:
 
