@@ -263,8 +263,8 @@ class Choices(Settings):
     Attributes:
         id: its column of ids, or the columns that make one up, in the same order as at the other members.
         person: those of them that name a person. Only the label holder gives this, when it proposes.
-        consent: to open leaves of `trees`, to `more-steps` than `USUAL_STEPS`, to naming its columns in `reasons`, or to
-            matching ids by `transfers`.
+        consent: to open leaves of `trees`, to `more-steps` than `USUAL_STEPS`, to naming its columns in `reasons`, or
+            to matching ids by `transfers`.
         columns: those that the model may use; by default all usable ones. One text may list several with commas.
         not_monotone: its numbers whose points may rise and fall although the scorecard is monotone.
     """

@@ -14,8 +14,8 @@ ASK_OPERATOR = "whoever runs your peer can help"
 OTHER_NAMES = {"member": "members", "id": "options.id", "consent": "options.consent", "option": "options.columns"}
 """The keys of the fields whose option has another name."""
 
-_OPTION_VALUE = r" [A-Z]{3,}\b| columns=A,B| more-steps| trees| [0-9a-f]{8}\b"
-"""What messages write after an option: a placeholder such as COLUMN, one of three fixed values, or a job's id."""
+_OPTION_VALUE = r" [A-Z]{3,}\b| columns=A,B| more-steps| trees| transfers| [0-9a-f]{8}\b"
+"""What messages write after an option: a placeholder such as COLUMN, a fixed value, or a job's id."""
 _OPTION = re.compile(rf"(?<![A-Za-z0-9_-])--([a-z][a-z-]*)({_OPTION_VALUE})?")
 """An option's name and its value. The label of the field replaces both."""
 _COMMAND = re.compile(r"`p2pfl [^`]*`|\bp2pfl (?:jobs|data|predict|serve|ledger)\b")

@@ -38,7 +38,7 @@ HARMLESS = {
     "shared.metrics": "kind thresholds states.shape states.type",
     "model": "file sha256 parameters averaged constant base inputs",
     "averaging": "edges stars topology_seed weights samples_max clip bits change_clip random_parts parts defense "
-    "halved bounds combine_groups tolerance settle_rounds trained_only "  # The summary says what its lack means.
+    "halved bounds combine_groups tolerance settle_rounds "
     "last_sum join",  # See `test_join_terms.py` for WEAKER lines.
     # The six lines name foreign code, and a policy must list its hash.
     "task": "source",
@@ -49,8 +49,14 @@ HARMLESS = {
     # Only a person approves a script, and reads them. `test_series.py` has the WEAKER line of a series.
     "": "parameters series.number series.size",
     # A member sends the same, however long it waits or whatever it pays.
-    "deadlines": "start round heartbeat silence absent training reconnect",
+    # `test_lost_protections.py` has what `training = 0` turns off.
+    "deadlines": "start round heartbeat silence absent training",
     "contributions": "fee fees price min_rows",
+}
+IMPLIED = {
+    "averaging.topology": ["averaging.last_sum"],
+    "privacy.epsilon": ["averaging.trained_only"],
+    "privacy.delta": ["averaging.trained_only"],
 }
 
 BOUNDED_IN_STUDIES = {
@@ -178,7 +184,7 @@ def test_a_setting_just_outside_its_range_is_weaker_wherever_terms_are_shown(set
     before = judge_training(Charter.model_validate(BOUNDED[setting][0]))
     charter = outside(setting)
     judgment = judge_training(charter)
-    implied = ["averaging.last_sum"] if setting == "averaging.topology" else []
+    implied = IMPLIED.get(setting, [])
     assert [each.setting for each in judgment.weaker if each not in before.weaker] == [setting, *implied]
     assert any(line.startswith("WEAKER") and f"({setting})" in line for line in describe_charter(charter))
     assert setting in summary_of(charter).others_learn.partition("WEAKER")[2]

@@ -13,7 +13,8 @@ PLAIN = {
     "task": {"source": "tabular", "sha256": TABULAR_3, "table": TABLE},
     "model": {"file": "model", "sha256": "0" * 64, "parameters": 100, "seed": 0},
     "training": {"local_steps": 4, "batch_size": 256},
-    "averaging": {"protection": 4},
+    "averaging": {"protection": 4, "trained_only": True},
+    "deadlines": {"training": 600.0, "reconnect": 90.0},
 }
 EXAMPLES = {"noise": 6.0, "clip": 1.0, "epsilon": 8.0, "rate": 0.25}
 SAFE = PLAIN | {"privacy": {"examples": EXAMPLES}}
@@ -33,6 +34,8 @@ BOUNDED = {
     "averaging.colluders": (SAFE, 0),
     "averaging.audit": (SAFE, "off"),
     "averaging.protection": (SAFE, 3),
+    "averaging.trained_only": (SAFE, False),
+    "deadlines.reconnect": (SAFE, 0.0),
     "averaging.topology": (SAFE, "complete"),
     "averaging.regroup": (SIXTEEN, "each-round"),
     "averaging.alpha_min": (WEIGHTED, 0.49),

@@ -148,7 +148,9 @@ def test_the_bound_goes_only_into_a_job_with_the_trial_s_rounds(trial, changes, 
 def test_a_program_proposes_a_trial(trial, tmp_path):
     make_consortium(tmp_path, BANKS[:3])
     told = []
-    job = p2pfl.Consortium(tmp_path / "bank-a").propose(like=trial, topology="ring", tell=told.append)
+    job = p2pfl.Consortium(tmp_path / "bank-a").propose(
+        like=trial, topology="ring", averaging={"settle_rounds": 500}, tell=told.append
+    )
     charter = job.terms().charter
     assert (charter.training.clip_norm, charter.averaging.topology) == (1.5, "ring")
     assert "stops mistakes, but not a malicious member" in str(job.summary())

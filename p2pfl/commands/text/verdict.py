@@ -9,6 +9,8 @@ _OF_WEIGHTING = "weaker than equal weights, and comes with --weighted"
 _ORIGINS = {
     "averaging.alpha_min": _OF_WEIGHTING,
     "averaging.weight_classes": _OF_WEIGHTING,
+    "averaging.trained_only": "deadlines.training = 0 and member-level DP also turn it off",
+    "deadlines.reconnect": "deadlines.training = 0 also turns it off",
 }
 """For the settings that users rarely set themselves: what they are weaker than, and what sets them."""
 

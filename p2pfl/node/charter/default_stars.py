@@ -1,6 +1,7 @@
 """The defaults of `averaging.stars`, `last_sum` and `join` in drafts. The keys are optional, so stored hashes stay."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.group.feasibility import last_sum_faults
 
 
@@ -37,6 +38,22 @@ def without_fallback(draft: Charter) -> Charter:
     if not draft.has_last_sum or draft.averaging.join:
         return draft
     return draft.model_copy(update={"averaging": draft.averaging.model_copy(update={"settle_rounds": 0})})
+
+
+def verify_masked_end(draft: Charter) -> None:
+    """Raise `InvalidConfig` if a job with secure aggregation would end by settling, which has none."""
+    averaging = draft.averaging
+    has_stars = averaging.is_graph and averaging.masks == "on" and draft.rounds > 0
+    if not has_stars or draft.has_last_sum or not averaging.settle_rounds:
+        return
+    ways = ["use --topology groups"]
+    if draft.allows_last_sum and not last_sum_faults(draft.size, averaging):
+        if not draft.forwarding:
+            ways.append("or turn on forwarding with p2pfl change FOLDER --set forwarding=true")
+        ways.append("or, if all members reach each other, add --set averaging.last_sum=true")
+    ways.append("or accept that with --set averaging.settle_rounds=1000, or set 0 to end with different models")
+    problem = "the job: on this graph, members would end by sending their averages without secure aggregation"
+    raise InvalidConfig(problem, advice="; ".join(ways))
 
 
 def declines_last_sum(charter: Charter) -> bool:

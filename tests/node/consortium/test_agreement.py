@@ -28,7 +28,8 @@ def ended(banks, tmp_path, agreed=(1, 1, 1), values=(0.5, 0.5001, 0.51), topolog
     """Return a job whose members have results with these values, and state whether they have `agreed`."""
     names = list(banks.folders)
     save_model({"w": np.ones(4, np.float32)}, tmp_path / "start.safetensors")
-    terms = {"task": "script", "start": str(tmp_path / "start.safetensors"), "averaging": {"topology": topology}}
+    averaging = {"topology": topology, "settle_rounds": 500}
+    terms = {"task": "script", "start": str(tmp_path / "start.safetensors"), "averaging": averaging}
     job = banks["bank-a"].propose(tell=print, **terms)
     banks.carry()
     for name in names[1:]:
@@ -116,7 +117,7 @@ def test_the_others_do_not_vouch_for_a_model_that_they_have_not_named(banks, tmp
 @pytest.mark.parametrize(("topology", "warned"), [("ring", ["bank-c"]), ("groups", ["bank-b", "bank-c"])])
 def test_a_continued_job_warns_only_members_whose_result_is_another_model(banks, tmp_path, topology, warned):
     earlier = ended(banks, tmp_path, topology=topology)
-    job = banks["bank-a"].propose(continues=earlier.id, tell=print)
+    job = banks["bank-a"].propose(continues=earlier.id, averaging={"settle_rounds": 500}, tell=print)
     banks.carry()
     for name in ("bank-b", "bank-c"):
         told = []

@@ -148,7 +148,8 @@ def test_a_scripts_job_takes_the_trials_copy_and_no_algorithm_of_single_steps(ba
 @pytest.mark.long
 def test_real_peers_train_with_the_file(living, file):  # noqa: F811
     training = {"algorithm": f"{file}:NoLoCo", "rounds": 8}
-    job = living["bank-a"].propose(target="default", dataset="loans", topology="ring", training=training, tell=print)
+    ring = {"topology": "ring", "last_sum": True}
+    job = living["bank-a"].propose(target="default", dataset="loans", averaging=ring, training=training, tell=print)
     living.approve(job, *job.waits_for[1:])
     assert file.with_suffix(".ran").read_text().split() == [str(file)]
     assert living.finish(living.approve(job, "bank-b")).state == "done"

@@ -51,7 +51,9 @@ def test_a_fourth_member_evaluates_the_model_with_its_totals(tmp_path, p2pfl):
     trial = trial_in(tmp_path, shared={"statistics": {"count": {"type": "int64"}}, **metrics}, share_metrics=False)
     with Living(make_consortium(tmp_path)) as banks:
         bank = banks.start()["bank-a"]
-        training = bank.propose(like=trial, members=BANKS[:3], topology="ring", training={"rounds": 2})
+        training = bank.propose(
+            like=trial, members=BANKS[:3], averaging={"topology": "ring", "settle_rounds": 500}, training={"rounds": 2}
+        )
         run_scripts(banks, training, script, "sums")
 
         evaluation = bank.propose(continues=training, like=trial, training={"rounds": 0}, tell=print)

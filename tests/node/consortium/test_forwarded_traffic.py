@@ -10,7 +10,8 @@ from tests.node.consortium.sharing import trial_in
 
 @pytest.mark.parametrize("topology", ["groups", "ring"])
 def test_the_hub_of_three_members_sends_twice_as_much(banks, tmp_path, topology):
-    job = banks["bank-a"].propose(like=trial_in(tmp_path), topology=topology, training={"rounds": 10}, tell=print)
+    terms = {"averaging": {"topology": topology, "settle_rounds": 500}, "training": {"rounds": 10}}
+    job = banks["bank-a"].propose(like=trial_in(tmp_path), tell=print, **terms)
 
     def facts(*links):
         (banks.folders["bank-a"] / PATHS_FILE).write_text(Paths(me="bank-a", links=frozenset(links)).model_dump_json())

@@ -7,6 +7,7 @@ import pytest
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.group.feasibility import sharing_faults
+from p2pfl.node.charter.default_stars import verify_masked_end, with_last_sum
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import write_over
@@ -60,6 +61,42 @@ def test_settling_is_weaker(banks, ring, rounds, weaker):
     job, charter, _ = propose(banks, like=ring, averaging={"last_sum": False, "settle_rounds": rounds})
     assert charter.averaging.join is None
     assert weak_ends(job) == weaker
+
+
+UNMASKED_END = "without secure aggregation; use --topology groups"
+
+
+def test_without_forwarding_a_graph_is_refused_and_each_way_out_works(tmp_path, ring):
+    banks = Offline(make_consortium(tmp_path))
+    with pytest.raises(InvalidConfig, match=f"{UNMASKED_END}.*forwarding=true.*last_sum=true.*settle_rounds=1000") as e:
+        propose(banks, like=ring)
+    assert not re.search(r"with[a-z]* [a-z]+", reword("zh", str(e.value)))
+    assert not propose(banks, like=ring, topology="groups")[1].averaging.is_graph
+    assert propose(banks, like=ring, averaging={"last_sum": True})[1].join_round == 16
+    assert not weak_ends(propose(banks, like=ring, averaging={"settle_rounds": 0})[0])
+    settling = propose(banks, like=ring, averaging={"settle_rounds": 1000})[0]
+    assert weak_ends(settling) == ["averaging.last_sum"]
+    with pytest.raises(InvalidConfig, match=UNMASKED_END):
+        propose(banks, like=settling.id)
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [
+        {"averaging": {"last_sum": False}},
+        {"deadlines": {"training": 0}},
+        {"averaging": {"last_sum": False, "settle_rounds": 500}, "version": 1},  # as in a charter's file
+    ],
+)
+def test_no_other_setting_makes_members_settle(banks, ring, terms):
+    with pytest.raises(InvalidConfig, match=UNMASKED_END):
+        propose(banks, like=ring, **terms)
+
+
+def test_above_64_members_no_last_sum_is_advised(tmp_path):
+    many = ring_draft(tmp_path).model_copy(update={"invited": tuple(f"m{number}" for number in range(65))})
+    with pytest.raises(InvalidConfig, match=f"{UNMASKED_END}; or accept"):
+        verify_masked_end(with_last_sum(many))
 
 
 @pytest.mark.parametrize(

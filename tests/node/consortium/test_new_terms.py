@@ -161,7 +161,7 @@ def test_a_proposal_says_why_it_shares_no_moments(banks, script, values, reason)
 )
 def test_a_proposal_says_once_why_its_rounds_keep_32_bits(banks, script, values, reason):
     p2pfl.save_model({"w": np.ones((64, 64), np.float32)}, script["start"])
-    _, charter, told = propose(banks, averaging={"bits": 16}, **values, **script)
+    _, charter, told = propose(banks, averaging={"bits": 16, "settle_rounds": 500}, **values, **script)
     assert not is_halved(charter)
     assert reason in told
     assert told.count("rounds have 32 bits") == 1
@@ -178,7 +178,7 @@ def test_16_bits_are_advised_only_for_a_large_model(banks, script, tmp_path):
 
 def test_where_idle_members_count_each_approval_says_so(banks, script):
     def says_so(job):
-        return "counts as one that colludes" in job.summary().others_learn
+        return "averaging.trained_only" in [each.setting for each in job.judgment().weaker]
 
     assert says_so(propose(banks, averaging={"trained_only": False}, **script)[0])
     job, charter, _ = propose(banks, **script)

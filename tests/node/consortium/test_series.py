@@ -73,7 +73,7 @@ def test_bad_parameters_get_one_line_and_nothing_is_signed(banks, trial, p2pfl):
         "lr=1 --param lr=2": "given twice",
         "a=1,2,3 --param b=1,2,3,4,5,6,7": "make 21 jobs",
         "lr=1,2 --min-members 2": "the same members",
-        "lr=1,2 --topology ring": "all members in one sum",
+        "lr=1,2 --topology ring --set averaging.settle_rounds=500": "all members in one sum",
     }.items():
         said = p2pfl("propose", banks.folders["bank-a"], "--like", trial, "--param", *options.split(), code=2)
         assert error in said

@@ -59,7 +59,7 @@ def test_export(banks, tmp_path, p2pfl):
 
 @pytest.mark.parametrize("masks", [{}, {"masks": "off"}])
 def test_a_local_best_model_of_0_6_0_is_not_exported(banks, tmp_path, p2pfl, masks):
-    trial = trial_in(tmp_path, training={"rounds": 4}, averaging={"topology": "path", **masks})
+    trial = trial_in(tmp_path, training={"rounds": 4}, averaging={"topology": "path", "settle_rounds": 500, **masks})
     job = finish(banks, banks["bank-a"].propose(like=trial))
     own, file = job.finished(), tmp_path / "best.safetensors"
     trace = TraceWriter(own.folder / "run" / TRACE_FILE, traffic=lambda: (0, 0))

@@ -137,7 +137,7 @@ def test_a_private_model_from_a_graph_is_evaluated_with_a_trial_s_metrics(banks,
     bank = banks["bank-a"]
     trial = trial_in(tmp_path, shared={"metrics": METRICS}, share_metrics=False)
     noise = {"privacy": {"noise": 9.0, "epsilon": 3.5}, "training": {"clip_norm": 1.0}}
-    private = finish(banks, bank.propose(like=trial, topology="ring", **noise))
+    private = finish(banks, bank.propose(like=trial, topology="ring", averaging={"settle_rounds": 500}, **noise))
     with pytest.raises(InvalidConfig, match="add --like TRIAL"):
         bank.propose(continues=private, training=NO_ROUNDS)
     evaluation = bank.propose(continues=private, like=trial, training=NO_ROUNDS)

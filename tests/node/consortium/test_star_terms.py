@@ -46,7 +46,7 @@ def on_graph(members, rounds=50, **averaging):
 def test_the_proposer_is_warned_and_approvers_see_the_price(tmp_path):
     banks = Offline(make_consortium(tmp_path, BANKS[:4]))
     told = []
-    terms = {"averaging": {"topology": "ring", "last_sum": False}, "training": {"rounds": 1}}
+    terms = {"averaging": {"topology": "ring", "settle_rounds": 500}, "training": {"rounds": 1}}
     p2pfl.save_model({"w": np.ones(4, np.float32)}, tmp_path / "start.safetensors")
     job = banks["bank-a"].propose(task="script", start=str(tmp_path / "start.safetensors"), tell=told.append, **terms)
     assert "up to 100%, a member is in no star in any round" in "\n".join(told)

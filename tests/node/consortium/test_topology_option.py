@@ -7,20 +7,30 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.charter.chosen_topology import MAX_FILE_BYTES, topology_terms
 
 PATH = (("bank-a", "bank-c"), ("bank-b", "bank-c"))
+SETTLING = {"settle_rounds": 500}
 
 
 def propose(banks, **keys):
-    return banks["bank-a"].propose(target="default", epsilon="none", **keys)
+    return banks["bank-a"].propose(target="default", epsilon="none", averaging=SETTLING, **keys)
 
 
 def test_a_job_gets_a_graph_and_one_like_it_another(banks, p2pfl, tmp_path):
     file = tmp_path / "links.csv"
     file.write_bytes("From;To\r\nbank-c;bank-a\r\nbank-b;bank-c\r\n".encode("utf-8-sig"))
-    p2pfl("propose", banks.folders["bank-a"], "--target", "default", "--topology", file)
+    p2pfl(
+        "propose",
+        banks.folders["bank-a"],
+        "--target",
+        "default",
+        "--topology",
+        file,
+        "--set",
+        "averaging.settle_rounds=500",
+    )
     (job,) = banks["bank-a"].jobs()
     assert job.terms().charter.averaging.edges == PATH
     for topology in ("ring", "groups"):
-        averaging = banks["bank-a"].propose(like=job, topology=topology).terms().charter.averaging
+        averaging = banks["bank-a"].propose(like=job, topology=topology, averaging=SETTLING).terms().charter.averaging
         assert (averaging.topology, averaging.edges) == (topology, ())
 
 

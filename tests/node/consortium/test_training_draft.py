@@ -161,9 +161,9 @@ def test_a_continued_training_keeps_its_noise_which_follows_the_new_terms(banks)
 @pytest.mark.parametrize(("averaging", "has_last_sum"), [({"topology": "ring", "last_sum": False}, False), ({}, True)])
 def test_a_further_job_lacks_the_last_sum_only_if_the_earlier_one_declined_it(tmp_path, averaging, has_last_sum):
     banks = Offline(make_consortium(tmp_path, BANKS[:3], ConsortiumCharter(name="banks", forwarding=True)))
-    earlier = finished(banks, averaging=averaging)
+    earlier = finished(banks, averaging=averaging | {"settle_rounds": 500})
     for way in ({"like": earlier}, {"continues": earlier}):
-        assert terms(banks, averaging={"topology": "path"}, **way).has_last_sum == has_last_sum
+        assert terms(banks, averaging={"topology": "path", "settle_rounds": 500}, **way).has_last_sum == has_last_sum
     assert terms(banks, like=earlier, averaging={"topology": "ring", "last_sum": True}).has_last_sum
 
 

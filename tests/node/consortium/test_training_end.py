@@ -179,7 +179,7 @@ def test_jobs_and_the_web_ui_warn_if_models_may_differ(banks, spoiled, monkeypat
 
 @pytest.mark.parametrize("is_common", [False, True])
 def test_on_a_graph_only_neighbors_get_a_result_that_is_not_common(banks, is_common):
-    job = in_force(banks, target="default", epsilon="none", averaging={"topology": "path"})
+    job = in_force(banks, target="default", epsilon="none", averaging={"topology": "path", "settle_rounds": 500})
     results = {"bank-a": "a", "bank-b": "a" if is_common else "b", "bank-c": "a"}  # bank-c copies the hash.
     for name, digit in results.items():
         end = End(job=job.id, outcome="done", result=digit * 64)

@@ -28,7 +28,7 @@ from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.chosen_topology import among
 from p2pfl.node.charter.constant_buffers import with_spared_buffers
 from p2pfl.node.charter.default_bounds import with_bounds
-from p2pfl.node.charter.default_stars import declines_last_sum, without_fallback
+from p2pfl.node.charter.default_stars import declines_last_sum, verify_masked_end, without_fallback
 from p2pfl.node.charter.defaults import with_defaults
 from p2pfl.node.charter.inherited_clip import warn_of_inherited_clip
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
@@ -138,7 +138,8 @@ def finished_draft(
     before = None if earlier is None else earlier.charter
     draft = with_default_algorithm(draft, request, given, before)
     draft = with_hints(draft, request, given, before)
-    if "settle_rounds" not in (given.averaging or {}):
+    if not given.sets_settle_rounds():
+        verify_masked_end(draft)
         draft = without_fallback(draft)
     return draft if "start" in (given.deadlines or {}) else with_start_for_scripts(draft)
 

@@ -8,7 +8,7 @@ from pydantic import Field, PlainValidator
 from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
-from p2pfl.core.terms import Names, SecurityTerms, Sha256
+from p2pfl.core.terms import AveragingTerms, Names, SecurityTerms, Sha256
 from p2pfl.node.charter.chosen_topology import are_numbered, for_members, nodes_of, with_topology
 from p2pfl.node.charter.noise_terms import Epsilon, epsilon_from
 from p2pfl.node.charter.weighting import weighting_terms
@@ -84,6 +84,12 @@ class JobFile(Settings):
         if self.weighted is not None:
             sections["averaging"] = weighting_terms(self.weighted) | (self.averaging or {})
         return sections
+
+    def sets_settle_rounds(self) -> bool:
+        """Return whether the proposer has chosen `averaging.settle_rounds`. A charter's file lists every default."""
+        rounds = (self.averaging or {}).get("settle_rounds")
+        is_charter = "version" in self.model_fields_set
+        return rounds is not None and not (is_charter and rounds == AveragingTerms().settle_rounds)
 
     def example_settings(self) -> dict[str, Any]:
         """Return the keys that the job's file has in `privacy.examples`."""

@@ -86,12 +86,6 @@ def _disclosures(job: Job[Charter]) -> Iterator[Fact]:
             "members can aim that at one tensor"
         )
         yield Fact("others_learn", "16 bits", shown, is_prominent=True)
-    if charter.has_secret_updates and not charter.counts_trained_only:
-        shown = (
-            "without averaging.trained_only, a member that has stopped training counts as one that colludes, so a "
-            "single other member may learn your update"
-        )
-        yield Fact("others_learn", "idle members", shown, is_prominent=True)
     if charter.shares_moments:
         shown = (
             "the sums also have the shape of Adam's second moments, which shows rough frequencies of classes and "

@@ -138,7 +138,7 @@ def is_unbounded(charter: Charter) -> bool:
         return averaging.bounds == "agreed"
     # Any clip_norm replaces the measured bound, even one too large to bind. The proposer also chooses `clip`.
     largest_value = min(averaging.clip, AveragingTerms().clip)
-    return averaging.bounds is not None and clip_norm > largest_value * math.sqrt(charter.model.parameters)
+    return clip_norm > largest_value * math.sqrt(charter.model.parameters)
 
 
 def missing_bound(charter: Charter) -> str:
@@ -184,14 +184,14 @@ def _row_epsilon(budget: Budget) -> float:
     return epsilon_of(budget.row_rho, budget.delta)
 
 
+def _bounds_rows(budget: Budget | None) -> bool:
+    return budget is not None and _is_strong_enough(max(budget.epsilon, _row_epsilon(budget)), budget.delta)
+
+
 def _claim_for_members(charter: Charter) -> str:
     """Return what the noise in sums guarantees; empty if it gives no bound."""
     budget = charter.budget
-    if (
-        budget is None
-        or not _is_strong_enough(max(budget.epsilon, _row_epsilon(budget)), budget.delta)
-        or bypasses_noise(charter)
-    ):
+    if budget is None or not _bounds_rows(budget) or bypasses_noise(charter):
         return ""
     claim = (
         f"This job has member-level differential privacy. Unless {charter.averaging.colluders + 1} or more members "
@@ -239,6 +239,7 @@ def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
         yield Weakness("averaging.audit", "sums are not checked, so one member can falsify them")
     if averaging.protection != PROTECTION:
         yield Weakness("averaging.protection", "fewer attacks are found, and one member may falsify an average")
+    yield from _weak_participation(charter)
     if averaging.is_graph:
         yield Weakness("averaging.topology", "sums can have fewer members, and always the same")
         yield from _weak_end(charter)
@@ -253,6 +254,15 @@ def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
         yield Weakness(NORM_BOUND, "no norm bound is set, so one member can replace the model")
     if charter.contributions is not None:
         yield Weakness("contributions", "all members learn how good your data is, and exact sums over held-out rows")
+
+
+def _weak_participation(charter: Charter) -> Iterator[Weakness]:
+    has_secure_sums = charter.averaging.masks == "on" and charter.rounds > 0
+    # Member-level DP turns `trained_only` off, and makes up for that only if its noise is a bound.
+    if has_secure_sums and not charter.counts_trained_only and not _bounds_rows(charter.budget):
+        yield Weakness("averaging.trained_only", "if members stop training, a single other one may learn your update")
+    if not charter.averaging.is_graph and charter.deadlines.reconnect is None:
+        yield Weakness("deadlines.reconnect", "a minority of the members can go on alone, in smaller sums")
 
 
 def _weak_end(charter: Charter) -> Iterator[Weakness]:
