@@ -87,10 +87,11 @@ def measure_times(folder: Path, rows: int, form: str) -> dict[str, float]:
     """Return the seconds that pyarrow takes for a table, and those of each way in which p2pfl reads it."""
     path = folder / "timed.csv"
     write_table(path, min(rows, DRAFT_ROWS), form)
-    terms = draft_table(path, "default").terms
+    options = ReadOptions(encoding="cp1252") if form == "German" else NO_OPTIONS
+    terms = draft_table(path, "default", options).terms
     columns = {**terms.columns, "default": target_column(terms.target)}
     write_table(path, rows, form)
-    kept = ReadOptions(kept={str(path): guess_answers(path, NO_OPTIONS)})
+    kept = ReadOptions(kept={str(path): guess_answers(path, options)})
     encoding, delimiter, decimal = ("cp1252", ";", ",") if form == "German" else ("utf8", ",", ".")
 
     def with_pyarrow() -> pa.Table:
@@ -103,11 +104,11 @@ def measure_times(folder: Path, rows: int, form: str) -> dict[str, float]:
 
     ways: dict[str, Callable[[], object]] = {
         "pyarrow": with_pyarrow,
-        "guess and check": lambda: encode_rows(path, terms, NO_OPTIONS, with_inputs=False),
+        "guess and check": lambda: encode_rows(path, terms, options, with_inputs=False),
         "training": lambda: encode_rows(path, terms, kept),
-        "exact study": lambda: read_table(path, columns),
+        "exact study": lambda: read_table(path, columns, options),
     }
-    amounts = read_table(path, {"amount0": columns["amount0"]})["amount0"].values
+    amounts = read_table(path, {"amount0": columns["amount0"]}, options)["amount0"].values
     is_right = np.array_equal(amounts, with_pyarrow()["amount0"].to_numpy(), equal_nan=True)
     if not is_right or len(columns) != 20 or len(encode_rows(path, terms, kept, with_inputs=False).targets) != rows:
         raise SystemExit(f"the {form} table was not read as it was written")

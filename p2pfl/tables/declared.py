@@ -8,9 +8,9 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.answers import FileDialect, TextAnswers
-from p2pfl.tables.files.encoding import verified_name
+from p2pfl.tables.files.encoding import MARKS, named_encoding, undecodable, verified_name
 from p2pfl.tables.files.formats import opened
-from p2pfl.tables.files.lines import lines_of
+from p2pfl.tables.files.lines import is_garbled, lines_of
 from p2pfl.tables.files.text_layout import DELIMITERS
 from p2pfl.tables.kept_reading import header_names, read_kept
 from p2pfl.tables.read_options import ReadOptions
@@ -19,8 +19,9 @@ from p2pfl.tables.read_options import ReadOptions
 def declared_dialect(path: Path, options: ReadOptions) -> FileDialect:
     """Return the dialect that follows from the options, the header and fixed defaults. No row is looked at.
 
-    The defaults are UTF-8, names in line 1, that line's most frequent delimiter, and a decimal point. With semicolons
-    the decimal mark stays open, since spreadsheets use them where the comma is the mark.
+    The defaults are UTF-8 or the byte-order mark's encoding, names in line 1, that line's most frequent delimiter,
+    and a decimal point. With semicolons the decimal mark stays open, since spreadsheets use them where the comma is
+    the mark.
 
     Raises:
         InvalidConfig: the file cannot be opened, or is neither text nor Parquet.
@@ -40,10 +41,12 @@ def declared_dialect(path: Path, options: ReadOptions) -> FileDialect:
 
 
 def _text_dialect(file: Path, options: ReadOptions) -> FileDialect:
-    encoding = verified_name(options.encoding or "utf-8")
+    encoding = named_encoding(file, options.encoding)
     above = (options.header or 1) - 1
     with closing(lines_of(file, encoding)) as lines:  # type: ignore[type-var]
         header = next(islice(lines, above, None), None) or ""
+    if is_garbled(header):
+        raise undecodable(file, encoding)
     outside_quotes = re.sub(r'"[^"]*"', "", header)
     text = TextAnswers(
         delimiter=options.delimiter or max(DELIMITERS, key=outside_quotes.count),
@@ -69,7 +72,8 @@ def overlaid(path: Path, dialect: FileDialect, options: ReadOptions) -> FileDial
         InvalidConfig: the file cannot be read in that way.
     """
     changes: dict[str, Any] = {}
-    if options.encoding and dialect.encoding:
+    has_mark = dialect.encoding in {encoding for _, encoding in MARKS}
+    if options.encoding and dialect.encoding and not has_mark:
         changes["encoding"] = verified_name(options.encoding)
     if dialect.text is not None:
         text = options.model_dump(include={"delimiter", "quotes", "line_breaks"}, exclude_none=True)

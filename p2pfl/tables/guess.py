@@ -1,10 +1,12 @@
-"""Guesses a file's dialect. Where cells disagree, the majority decides, so no content makes it refuse a file."""
+"""Guesses a file's dialect. Where cells disagree, the majority decides, so no lone line makes it refuse a file."""
 
 import codecs
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,17 +14,27 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.answers import ONLY_ROWS, OPEN_CURRENCY, ColumnFormat, DateOrder, Decimal, FileDialect, described
+from p2pfl.tables.answers import (
+    DP_LEAD,
+    ONLY_ROWS,
+    OPEN_CURRENCY,
+    ColumnFormat,
+    DateOrder,
+    Decimal,
+    FileDialect,
+    described,
+)
 from p2pfl.tables.arrow import is_numeric, is_text, matches, type_errors
 from p2pfl.tables.cells.dates import read_dates
 from p2pfl.tables.cells.numerals import ANSWERS as YES_NO_WORDS
 from p2pfl.tables.cells.numerals import NO, YES, Numerals, read_numerals
 from p2pfl.tables.cells.plain import without_times
 from p2pfl.tables.columns import Columns, columns_of, columns_of_lines, columns_of_named
+from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.files.database import QUERY
-from p2pfl.tables.files.encoding import usual_encoding
+from p2pfl.tables.files.encoding import chunks_of, is_utf_8_instead, named_encoding, verify_text
 from p2pfl.tables.files.formats import Source, opened, verify_width
-from p2pfl.tables.files.lines import CsvFile
+from p2pfl.tables.files.lines import CsvFile, is_garbled, lines_of
 from p2pfl.tables.files.no_rows import MAX_FOOT, as_word, units_and_totals
 from p2pfl.tables.files.spreadsheet import read_sheet
 from p2pfl.tables.files.statistics_files import READERS, read_statistics
@@ -87,7 +99,24 @@ def stamp_of(path: Path) -> str:
 
 
 def misfit_warnings(path: Path, kept: FileDialect, options: ReadOptions) -> list[Note]:
-    """Return a warning if the file has changed so that a new guess would differ from the kept answers."""
+    """Return warnings if the file does not fit the kept encoding, or if a new guess would differ from the answers."""
+    options = options.model_copy(update={"encoding": kept.encoding or options.encoding})
+    return _encoding_warnings(path, kept) or _change_warnings(path, kept, options)
+
+
+def _encoding_warnings(path: Path, kept: FileDialect) -> list[Note]:
+    if kept.encoding is None or kept.format in READERS:  # Their reader says it.
+        return []
+    # Whoever reads the file says what else is wrong with it.
+    with suppress(InvalidConfig), opened(path, kept.format) as source:
+        try:
+            verify_text(source.file, kept.encoding)
+        except UnclearReading as error:
+            return [Note("misfit", f"{error}; {GUESS_AGAIN}", setting="encoding")]
+    return []
+
+
+def _change_warnings(path: Path, kept: FileDialect, options: ReadOptions) -> list[Note]:
     if kept.stamp is None:  # These answers were never stored, so they cannot be stale.
         return []
     if kept.stamp and kept.stamp == stamp_of(path):  # The file has not changed.
@@ -121,11 +150,26 @@ def _layout(path: Path, source: Source, options: ReadOptions, lead: int) -> tupl
         return FileDialect(format=kind, names=(), encoding=content.encoding), columns_of_named(content.table, {})
     answers = FileDialect(format=kind, names=())
     if kind == "JSON":
-        encoding = usual_encoding(file, options.encoding)
+        encoding = _encoding(file, options, header=None)
         objects = filter(None, json_rows(file, encoding))
         names = dict.fromkeys(name for row in objects for name in row if name.isprintable())
         answers = FileDialect(format=kind, names=tuple(names), encoding=encoding)
     return answers, _sample(source_batches(source, answers, partial(_all_columns, path), options, BATCH_BYTES))
+
+
+def _encoding(file: Path, options: ReadOptions, header: int | None) -> str:
+    """Return a file's encoding. Refuse it if the line `header` or `DP_LEAD` lines do not fit; fewer get a warning."""
+    encoding = named_encoding(file, options.encoding)
+    try:
+        verify_text(file, encoding)
+    except UnclearReading:
+        is_utf_8 = is_utf_8_instead(chunks_of(file), encoding)
+        lines = enumerate(lines_of(file, encoding), 1)
+        unfit = (at for at, line in lines if line and (not line.isascii() if is_utf_8 else is_garbled(line)))
+        numbers = list(islice(unfit, DP_LEAD))
+        if header in numbers or len(numbers) == DP_LEAD:
+            raise
+    return encoding
 
 
 def _sample(batches: Iterator[Columns]) -> Columns:
@@ -141,7 +185,7 @@ def _sample(batches: Iterator[Columns]) -> Columns:
 
 def _text_layout(path: Path, file: Path, options: ReadOptions, lead: int) -> tuple[FileDialect, Columns]:
     """Do `_layout` for delimited text, such as CSV. `file` has the content, and `path` is what errors call it."""
-    encoding = usual_encoding(file, options.encoding)
+    encoding = _encoding(file, options, header=options.header or 1)
     head = codecs.getincrementaldecoder(encoding)("replace").decode(read_head(file))
     text = layout_of(path, head, encoding, options, odd_rows=lead - 1).text
     # `line_breaks` says whether a quoted cell may go on in the next line. If the member has not said (None), allow

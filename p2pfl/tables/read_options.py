@@ -55,7 +55,8 @@ class ReadOptions(Settings):
     """How to read a member's tables.
 
     Attributes:
-        encoding: the encoding of text files that are not UTF-8, as Python names it: `gb18030`, `cp1252`.
+        encoding: the encoding of text files without a byte-order mark, as Python names it: `gb18030`, `cp1252`. None
+            for UTF-8.
         delimiter: the character between the cells of a text file.
         decimal: the decimal mark of columns in which 1.234 or 1,234 could be either number.
         dates: the order of 01/02/2024.

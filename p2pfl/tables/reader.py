@@ -12,9 +12,7 @@ from p2pfl.tables.cells.numerals import PROBE, decimal_mark
 from p2pfl.tables.columns import Columns, columns_of, columns_of_lines, columns_of_named, matched_names
 from p2pfl.tables.derived import with_derived_whole
 from p2pfl.tables.expressions import sources_of
-from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.files.database import read_query
-from p2pfl.tables.files.encoding import encoding_of
 from p2pfl.tables.files.formats import MAX_BYTES, opened, verify_width
 from p2pfl.tables.files.header import name_of
 from p2pfl.tables.files.lines import REMARK, CsvFile
@@ -22,7 +20,7 @@ from p2pfl.tables.files.memory import within_memory
 from p2pfl.tables.files.no_rows import empty_rows_and_headers, units_and_totals
 from p2pfl.tables.files.spreadsheet import read_sheet
 from p2pfl.tables.files.statistics_files import READERS, read_statistics
-from p2pfl.tables.files.text_layout import Layout, read_layout
+from p2pfl.tables.files.text_layout import read_layout
 from p2pfl.tables.files.typed_files import read_typed
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.values import STORED
@@ -45,12 +43,12 @@ def read_columns(
     # For a derived column, read the columns from which it is computed.
     stored = None if wanted is None else sources_of(wanted, options.derive)
     with opened(path) as source:
-        columns = _read(path, source.file, source.format, partial(_positions_to_read, path, stored), options)
+        columns = _read(source.file, source.format, partial(_positions_to_read, path, stored), options)
         unwanted_rows = _rows_to_leave_out(columns, every_row)
         has_unread_columns = len(columns.table.columns) < len(columns.names)
         if unwanted_rows and has_unread_columns:
             # Whether a row is really empty, or has totals, depends on its other cells too. So read again with all.
-            columns = _read(path, source.file, source.format, _all_positions, options)
+            columns = _read(source.file, source.format, _all_positions, options)
             unwanted_rows = _rows_to_leave_out(columns, every_row)
     if not every_row:  # `options.skip` numbers the rows of the member's own table, not those of a file to predict for.
         # Each row of the file is in the table, or has a wrong number of cells, or was left out while reading.
@@ -100,8 +98,8 @@ def _all_positions(names: Sequence[str]) -> list[int]:
     return list(range(len(names)))
 
 
-def _read(path: Path, file: Path, kind: str, choose: ColumnChoice, options: ReadOptions) -> Columns:
-    """Read the table in `file`, of the format `kind`. Messages name `path`, which may be the zip file that held it."""
+def _read(file: Path, kind: str, choose: ColumnChoice, options: ReadOptions) -> Columns:
+    """Read the table in `file`, of the format `kind`."""
     if kind == "text":
         return _read_delimited(file, choose, options)
     if kind == "workbook":
@@ -111,9 +109,6 @@ def _read(path: Path, file: Path, kind: str, choose: ColumnChoice, options: Read
         columns = columns_of(*read_query(file, MAX_BYTES, options.encoding))
     elif kind in READERS:  # the files of statistics programs
         content = read_statistics(file, kind, options.encoding)
-        if content.is_garbled:
-            problem = f"{path}: cannot be read as {kind}: it has text that is not {content.encoding}"
-            raise UnclearReading(problem, advice="set reading.encoding", setting="encoding")
         columns = columns_of_named(content.table, content.labels, content.notes)
         columns = replace(columns, table=columns.table.select(choose(columns.names)))
     else:
@@ -124,16 +119,6 @@ def _read(path: Path, file: Path, kind: str, choose: ColumnChoice, options: Read
 def _read_delimited(file: Path, choose: ColumnChoice, options: ReadOptions) -> Columns:
     """Read a text file such as CSV."""
     layout = read_layout(file, options)
-    try:
-        return _read_by_layout(file, layout, choose, options)
-    except UnicodeError:
-        if layout.encoding != "utf-8":
-            raise
-    # The layout knew only the file's start, which may be all ASCII.
-    return _read_by_layout(file, read_layout(file, options, encoding_of(file, options.encoding)), choose, options)
-
-
-def _read_by_layout(file: Path, layout: Layout, choose: ColumnChoice, options: ReadOptions) -> Columns:
     text = layout.text.model_copy(update={"line_breaks": True})
     lines = CsvFile(file, layout.encoding, text, choose, trusts_pairs=bool(options.quotes), refuses=True).read()
     # What looks like a footnote is one only below the last row. Further up, it may be a row that was cut off.

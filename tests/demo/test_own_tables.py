@@ -25,7 +25,7 @@ def german(tmp_path):
         rate = f"{random.randint(100, 900) / 100:.2f}".replace(".", ",") if number % 10 else ""
         lines.append(f"K{number:05};{rate};{('Handwerk', 'Büro')[number % 2]};{('nein', 'ja')[number % 4 == 0]}")
     path = tmp_path / "kredite.csv"
-    path.write_bytes("\r\n".join(lines).encode("cp1252"))
+    path.write_bytes("\r\n".join(lines).encode("utf-8-sig"))
     return path
 
 

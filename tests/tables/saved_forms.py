@@ -91,8 +91,6 @@ FORMS = {
     "dollars.csv": lambda: text(changed(balance=lambda value: f"${value:,.2f}" if value >= 0 else f"(${-value:,.2f})")),
     "minus-behind.csv": lambda: text(changed(balance=lambda value: f"{value}" if value >= 0 else f"{-value}-")),
     "percent-signs.csv": lambda: text(changed(rate="{}%".format)),
-    "cp1252.csv": lambda: text(encoding="cp1252"),
-    "gbk.csv": lambda: text(changed(note=lambda note: note and "已经联系客户"), "gbk"),
     "utf16.csv": lambda: text(encoding="utf-16", sep="\t"),
     "title-rows.csv": lambda: b"Loans\nas of March\n\n" + text(),
     "sep-line.csv": lambda: b"sep=;\n" + text(sep=";"),

@@ -12,6 +12,7 @@ from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.check import InputLayout, check_table
 from p2pfl.tables.draft import draft_table
+from p2pfl.tables.files.encoding import undecodable
 from p2pfl.tables.missing import MISSING
 from tests.tables.checked import GOOD, INPUTS, TERMS
 
@@ -153,7 +154,7 @@ def test_each_fault_is_one_line(tmp_path: Path, was: str, becomes: str, line: st
         (b"age,income,job,own,default\n", "has no rows below the header"),
         (
             b"age,income,job,own,default\n18,1,\xff\xfe,True,no\n",
-            "is not UTF-8; save it as CSV in UTF-8, or set reading.encoding under [data] in peer.toml",
+            str(undecodable(Path("a"), "utf-8")).removeprefix("a: "),
         ),
     ],
 )

@@ -106,7 +106,7 @@ def test_text_in_a_workbook_has_two_readings_and_its_numbers_have_one(tmp_path: 
 def test_a_query_from_windows_with_long_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
     monkeypatch.setenv("P2PFL_DATABASE", "sqlite://")
     query = "SELECT 'Köln' AS city, 1234567890123456789 AS id;\r\n"
-    columns = read_columns(written(tmp_path, query.encode(encoding), "a.sql"))
+    columns = read_columns(written(tmp_path, query.encode(encoding), "a.sql"), None, ReadOptions(encoding="cp1252"))
     assert [columns.text(name).values for name in columns.names] == [("Köln",), ("1234567890123456789",)]
 
 

@@ -50,7 +50,7 @@ def test_a_table_trains_to_the_same_model_in_every_form(tmp_path: Path) -> None:
     frame = table()
     frame.to_parquet(tmp_path / "a.parquet")
     frame.to_excel(tmp_path / "a.xlsx", index=False)
-    frame.to_csv(tmp_path / "a.csv", index=False, encoding="gb18030")
+    frame.to_csv(tmp_path / "a.csv", index=False, encoding="utf-16")
     german(frame).to_csv(tmp_path / "german.csv", sep=";", decimal=",", index=False, date_format="%d.%m.%Y")
     terms = draft_table(tmp_path / "a.parquet", "default").terms
     assert set(terms.columns) == {"income", "rate", "since", "children", "city"}

@@ -14,8 +14,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.learning.task import read_data
 from p2pfl.learning.tasks.tabular_2 import Tabular2
+from p2pfl.tables.answers import DP_LEAD
 from p2pfl.tables.check import check_table
+from p2pfl.tables.declared import overlaid
+from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import to_inputs
+from p2pfl.tables.kept_reading import read_kept
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
@@ -29,7 +33,6 @@ from tests.tables.samples import PLAIN, TERMS, column, drafted, same_as_plain, w
     [
         codecs.BOM_UTF8 + PLAIN.encode(),
         PLAIN.encode("utf-16"),
-        PLAIN.encode("utf-16-le"),
         PLAIN.replace("\n", "\r\n").encode(),
         PLAIN.replace("\n", "\r").encode(),
         PLAIN.replace(",", "|").encode(),
@@ -50,7 +53,7 @@ from tests.tables.samples import PLAIN, TERMS, column, drafted, same_as_plain, w
         unicodedata.normalize("NFD", PLAIN).encode(),
     ],
     ids=[
-        "byte-order mark", "UTF-16", "UTF-16 without a mark", "Windows lines", "old Mac lines", "bars", "sep=",
+        "byte-order mark", "UTF-16", "Windows lines", "old Mac lines", "bars", "sep=",
         "German", "title", "title in a spreadsheet", "empty rows", "total", "units", "fence of a chat",
         "line break in the header", "ja", "是", "1", "case", "case of a column", "letters as on macOS",
     ],
@@ -65,27 +68,43 @@ def test_other_names_of_text_files(tmp_path: Path, name: str) -> None:
     assert same_as_plain(tmp_path, check_table(written(tmp_path, content, name), TERMS))
 
 
-@pytest.mark.parametrize(
-    ("encoding", "name", "cities"),
-    [("gb18030", "GBK", ("上海", "北京\xa0Zoë")), ("cp1252", "Windows-1252", ("Köln", "Nürnberg"))],
-)
-@pytest.mark.parametrize("above", [0, 600_000], ids=["at the top", "far below"])
-def test_code_pages_are_recognized_and_named(
-    tmp_path: Path, encoding: str, name: str, cities: tuple[str, str], above: int
-) -> None:
-    rows = ["1,a,0\n"] * above + [f"2,{cities[0]},1\n"] * 10 + [f"3,{cities[1]},1\n"] * 10
-    path = written(tmp_path, ("x,city,y\n" + "".join(rows)).encode(encoding))
-    columns = read_columns(path)
-    assert set(columns.text("city").values) - {"a"} == set(cities)
-    assert len(columns) == above + 20
-    (note,) = columns.notes
-    assert f"is not UTF-8, and is read as {name}" in note
+CITIES = {"gb18030": "上海", "cp1252": "Köln", "cp949": "서울", "cp1254": "Muğla", "utf-16-le": "Bonn"}
 
 
-def test_an_unclear_code_page_is_asked_for(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("encoding", "city"), CITIES.items())
+@pytest.mark.parametrize("above", [0, 200_000], ids=["at the top", "far below"])
+def test_an_encoding_is_asked_for_and_never_guessed(tmp_path: Path, encoding: str, city: str, above: int) -> None:
+    path = written(tmp_path, ("x,city,y\n" + "1,a,0\n" * above + f"2,{city},1\n" * DP_LEAD).encode(encoding))
+    for read in (read_columns, lambda path: guess_answers(path, ReadOptions())):
+        with pytest.raises(InvalidConfig, match=f"--read encoding=NAME.*{encoding}"):
+            read(path)
+    assert set(read_columns(path, None, ReadOptions(encoding=encoding)).text("city").values) - {"a"} == {city}
+
+
+def test_utf_8_under_a_code_page_is_refused_unless_it_has_a_mark(tmp_path: Path) -> None:
+    text, options = "x,city\n" + "1,Köln\n" * DP_LEAD, ReadOptions(encoding="cp1252")
+    path = written(tmp_path, text.encode())
+    for read in (lambda: read_columns(path, None, options), lambda: guess_answers(path, options)):
+        with pytest.raises(InvalidConfig, match=r"is in UTF-8, but reading\.encoding is cp1252"):
+            read()
+    path.write_bytes(text.encode("utf-8-sig"))
+    assert read_columns(path, None, options).text("city").values == ("Köln",)
+    assert overlaid(path, guess_answers(path, ReadOptions()), options).encoding == "utf-8-sig"
+
+
+@pytest.mark.parametrize(("kept_in", "now_in"), [("cp1252", "utf-8"), ("utf-8", "cp1252")])
+def test_a_stored_dialect_keeps_its_encoding_and_warns_of_another(tmp_path: Path, kept_in: str, now_in: str) -> None:
+    path = written(tmp_path, "x,city\n1,Köln\n".encode(kept_in))
+    kept = guess_answers(path, ReadOptions(encoding=kept_in)).model_copy(update={"stamp": ""})
+    assert not misfit_warnings(path, kept, ReadOptions())
+    assert read_kept(path, kept, ["city"], ReadOptions()).text("city").values == ("Köln",)
+    path.write_bytes("x,city\n1,Köln\n".encode(now_in))
+    assert len(read_kept(path, kept, ["city"], ReadOptions())) == 1
+    assert [note.setting for note in misfit_warnings(path, kept, ReadOptions())] == ["encoding"]
+
+
+def test_any_encoding_that_python_knows_can_be_named(tmp_path: Path) -> None:
     path = written(tmp_path, "ячя,y\nдым,0\nлёд,1\n".encode("cp1251"))
-    with pytest.raises(InvalidConfig, match=r"is not UTF-8; save it as CSV in UTF-8, or set reading\.encoding"):
-        read_columns(path)
     assert read_columns(path, None, ReadOptions(encoding="cp1251")).text("ячя").values == ("дым", "лёд")
     with pytest.raises(InvalidConfig, match="no encoding 'cp99'"):
         read_columns(path, None, ReadOptions(encoding="cp99"))

@@ -108,16 +108,21 @@ def test_numbers_stay_numbers_if_a_few_have_labels(tmp_path):
 @pytest.mark.parametrize(
     ("word", "encoding", "named"),
     [
-        ("北京", "gbk", None),
-        ("Köln", "cp1252", None),
-        ("北京", "utf-8", "gbk"),
+        ("北京", "gbk", "gbk"),
+        ("北京", "utf-8", None),
         ("Москва", "cp1251", "cp1251"),
-        ("Köln", "cp1252", "utf-16"),
+        ("Köln", "utf-8", "utf-16"),
     ],
 )
-def test_an_old_file_of_stata_shows_its_encoding_by_its_texts(tmp_path, version, word, encoding, named):
+def test_an_old_file_of_stata_is_read_in_the_named_encoding(tmp_path, version, word, encoding, named):
     columns = read_columns(old_stata(tmp_path, word, encoding, version), None, ReadOptions(encoding=named))
     assert columns.text("town").values == columns.text("code").values == (word,)
+
+
+@pytest.mark.parametrize(("encoding", "named"), [("cp1252", None), ("utf-8", "cp1252")])
+def test_an_old_file_of_stata_in_another_encoding_is_refused(tmp_path, encoding, named):
+    with pytest.raises(InvalidConfig, match="encoding"):
+        read_columns(old_stata(tmp_path, "Köln", encoding, 13), None, ReadOptions(encoding=named))
 
 
 @pytest.mark.parametrize("ending", ["dta", "sav"])
@@ -140,5 +145,5 @@ def test_with_kept_answers_no_cell_changes_another(tmp_path):
     path.write_bytes(path.read_bytes().replace(b"QQQ", b"\xffQQ"))
     table = encode_rows(path, terms, options)
     assert (table.inputs.tolist(), table.targets.tolist()) == ([[1, 0], [1, 0], [0, 1]], [0, 1, 0])
-    with pytest.raises(InvalidConfig, match=r"not utf-8; set reading\.encoding"):
+    with pytest.raises(InvalidConfig, match=r"not in the encoding utf-8; .*reading\.encoding"):
         read_columns(path)

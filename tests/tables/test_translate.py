@@ -207,7 +207,7 @@ def test_a_tidy_file_gives_the_inputs_of_the_check(tmp_path, encoding, end):
     path = tmp_path / "a.csv"
     lines = ["Loans", "", HEADER, *(line.replace("20240702", "2024-07-02") for line in LINES), "Total;;;;;", ""]
     path.write_bytes(end.join(lines).encode(encoding))
-    options = ReadOptions(encoding="gb18030") if encoding == "gb18030" else NO_OPTIONS
+    options = ReadOptions(encoding=encoding)
     table, checked = encode_rows(path, TERMS, options), check_table(path, TERMS, options)
     np.testing.assert_array_equal(table.inputs, checked.inputs)
     np.testing.assert_array_equal(table.targets, checked.targets)

@@ -90,7 +90,7 @@ class KeptDialect:
         if options.skip != record.declared.skip:
             record = self._write(self._with_skipped_rows(record))
         dialect = record.answers if has_noise else record.by_majority or record.answers
-        # The guess has taken account of these: a declared encoding, for one, does not apply to a file in UTF-8.
+        # The guess has taken account of these: a byte-order mark, for one, overrules a declared encoding.
         known = [key for key in _LAYOUT_OPTIONS if getattr(options, key) == getattr(record.declared, key)]
         if options.quotes != record.declared.quotes:  # `line_breaks` overrules what `quotes` implies.
             known = [key for key in known if key != "line_breaks"]
@@ -114,7 +114,7 @@ class KeptDialect:
         if record is None or record.answers.lead >= DP_LEAD:
             return
         if record.answers.stamp and record.answers.stamp == stamp_of(self.table):
-            self.guess_again()
+            self._write(self._guessed(self._kept_encoding(record)))
 
     def confirm(self) -> None:
         """Record that a person has seen the stored dialect."""
@@ -131,19 +131,24 @@ class KeptDialect:
         choice = "" if self.dataset in ("", "default") else f" --dataset {quoted(self.dataset)}"
         return f"p2pfl data reading {quoted(self._folder)}{choice}"
 
-    def _guessed(self) -> _Record:
+    def _guessed(self, encoding: str | None = None) -> _Record:
         from p2pfl.tables.guess import guess_answers, stamp_of  # noqa: PLC0415
 
+        options = self._options.model_copy(update={"encoding": encoding or self._options.encoding})
         stamp = {"stamp": stamp_of(self.table)}  # Taken first, so that a change during the guess shows later.
-        answers = guess_answers(self.table, self._options, DP_LEAD).model_copy(update=stamp)
-        by_majority = guess_answers(self.table, self._options).model_copy(update=stamp) if answers.lacks_lead else None
+        answers = guess_answers(self.table, options, DP_LEAD).model_copy(update=stamp)
+        by_majority = guess_answers(self.table, options).model_copy(update=stamp) if answers.lacks_lead else None
         return _Record(
             version=2, answers=answers, by_majority=by_majority, declared=self._options, path_hash=self._path_hash
         )
 
+    def _kept_encoding(self, record: _Record) -> str | None:
+        """Return the stored encoding, which no setting may name; None if the member has named another since."""
+        return record.answers.encoding if self._options.encoding == record.declared.encoding else None
+
     def _with_skipped_rows(self, record: _Record) -> _Record:
         """Return the record with the cells of the rows that `reading.skip` now names by their numbers."""
-        no_rows = {"no_rows": self._guessed().answers.no_rows}
+        no_rows = {"no_rows": self._guessed(self._kept_encoding(record)).answers.no_rows}
         changes = {
             "answers": record.answers.model_copy(update=no_rows),
             "by_majority": record.by_majority and record.by_majority.model_copy(update=no_rows),

@@ -48,7 +48,7 @@ def read_query(
         import sqlalchemy  # noqa: PLC0415 - only needed here
     except ImportError as error:
         raise InvalidConfig(f"{path}: queries need SQLAlchemy; pip install 'p2pfl-mesh[sql]'") from error
-    query = path.read_text(encoding_of(path, encoding)[0]).strip().rstrip(";")
+    query = path.read_text(encoding_of(path, encoding)).strip().rstrip(";")
     if not query:
         raise InvalidConfig(f"{path}: is empty; write a SELECT")
     engine = _engine(path)

@@ -14,7 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import MAX_COLUMNS
 from p2pfl.core.text import size_text
 from p2pfl.tables.files.database import QUERY
-from p2pfl.tables.files.encoding import compression_of, open_bytes
+from p2pfl.tables.files.encoding import compression_of, open_bytes, undecodable
 from p2pfl.tables.files.memory import explaining_memory
 
 MAX_BYTES = 64 << 30
@@ -84,8 +84,7 @@ def _explaining_errors(path: Path, kind: str) -> Iterator[None]:
     except FileNotFoundError as error:
         raise InvalidConfig(f"there is no file {path}; correct the path") from error
     except UnicodeError as error:
-        encoding = getattr(error, "encoding", "that was expected")
-        raise InvalidConfig(f"{path}: is not in the encoding {encoding}; save it as CSV in UTF-8") from error
+        raise undecodable(path, getattr(error, "encoding", "that was expected")) from error
     except damages as error:
         # Arrow's messages quote cells, which may be confidential.
         what = error.strerror if isinstance(error, OSError) and error.strerror else "it is damaged or incomplete"

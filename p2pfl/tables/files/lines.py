@@ -76,6 +76,11 @@ def lines_of(path: Path, encoding: str, longest: int = MAX_ROW_BYTES) -> Iterato
             yield from map(bytes.decode, block.splitlines())
 
 
+def is_garbled(line: str) -> bool:
+    """Return whether a line of `lines_of` has bytes that are no text in its encoding."""
+    return "\N{REPLACEMENT CHARACTER}" in line or "\0" in line
+
+
 def read_names(path: Path, encoding: str, answers: TextAnswers) -> tuple[str, ...]:
     """Return the names in the header. They depend on no line below it."""
     text = "\n".join(line or "" for line in islice(lines_of(path, encoding), answers.above, answers.header))

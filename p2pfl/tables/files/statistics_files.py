@@ -20,7 +20,7 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.cells.labels import Labels
-from p2pfl.tables.files.encoding import encoding_of_texts, is_like_ascii
+from p2pfl.tables.files.encoding import is_like_ascii, is_utf_8_instead, not_a_code_page, undecodable
 from p2pfl.tables.notes import Note
 from p2pfl.tables.values import cell_text, column_part
 
@@ -64,14 +64,12 @@ class StatisticsFile:
         table: an Arrow table with the codes of labelled values, dates as text, and times as seconds.
         labels: by the name of the column.
         encoding: of the texts, as Python names it.
-        is_garbled: whether some text is not in that encoding, and has replacement characters.
         notes: how the file was read, where that is not plain.
     """
 
     table: Any
     labels: Mapping[str, Labels]
     encoding: str
-    is_garbled: bool
     notes: tuple[Note, ...]
 
 
@@ -87,19 +85,21 @@ def read_statistics(
         fixed_encoding: the encoding to use whatever the file says, to read it as an earlier file was read.
 
     Raises:
-        InvalidConfig: pyreadstat is not installed, or the file is damaged.
+        InvalidConfig: pyreadstat is not installed, or the file is damaged. Without `fixed_encoding`, also if a text
+            does not fit its encoding.
     """
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     columns, metadata = _read(path, kind, encoding=_BYTES)
     labels = metadata.variable_value_labels  # by column, the label of each code
     bytes_by_text = _beyond_ascii(_all_texts(columns, labels))
-    notes: list[Note] = []
-    if fixed_encoding:
-        encoding = fixed_encoding
-    else:
-        encoding, notes = _encoding(path, kind, bytes_by_text.values(), member_encoding)
+    encoding = fixed_encoding or _encoding(path, kind, bytes_by_text.values(), member_encoding)
     decoder = _Decoder(bytes_by_text, encoding)
+    notes: list[Note] = []
+    if decoder.is_garbled:
+        if not fixed_encoding:
+            raise undecodable(path, encoding)
+        notes.append(Note("misfit", str(undecodable(path, encoding)), setting="encoding"))
 
     table = {}
     decoded_labels = {}
@@ -115,7 +115,7 @@ def read_statistics(
         if convert in {_duration, _clock, _stata_clock}:
             notes.append(Note("dates", "times are read as seconds", name))
         table[name] = column_part(cells)
-    return StatisticsFile(pa.table(table), decoded_labels, encoding, decoder.is_garbled, tuple(notes))
+    return StatisticsFile(pa.table(table), decoded_labels, encoding, tuple(notes))
 
 
 class _Decoder:
@@ -178,13 +178,16 @@ def _beyond_ascii(groups: Iterable[Iterable[Any]]) -> dict[str, bytes]:
     return {text: text.encode(_BYTES, "replace") for text in dict.fromkeys(texts)}
 
 
-def _encoding(path: Path, kind: str, texts: Iterable[bytes], member_encoding: str | None) -> tuple[str, list[Note]]:
-    """Return the file's encoding, with notes: the declared one if the member names none, or else one that fits."""
-    if member_encoding is not None and not is_like_ascii(member_encoding):
-        member_encoding = None  # it is meant for the member's text files; these formats cannot hold UTF-16
-    if member_encoding is None and (declared := _declared(path, kind)):
-        return declared, []
-    return encoding_of_texts(list(texts), member_encoding, otherwise="cp1252")
+def _encoding(path: Path, kind: str, texts: Iterable[bytes], member_encoding: str | None) -> str:
+    """Return the encoding that the member names, else the file, else UTF-8. A file's true claim of UTF-8 decides."""
+    # UTF-16 is meant for the member's text files, since these formats cannot hold it.
+    if member_encoding is None or not is_like_ascii(member_encoding):
+        return _declared(path, kind) or "utf-8"
+    if not is_utf_8_instead((text + b"\n" for text in texts), member_encoding):
+        return member_encoding
+    if _declared(path, kind) == "utf-8":
+        return "utf-8"
+    raise not_a_code_page(path, member_encoding)
 
 
 def _declared(path: Path, kind: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Guesses the encoding, delimiter and header of a CSV file from its start.
+"""Guesses the delimiter and header of a CSV file from its start.
 
 Titles or comments may stand above the header. The header may have one cell more or less than the rows, because of a
 spare separator or R's row names.
@@ -10,7 +10,7 @@ import io
 import re
 from collections import Counter
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -61,37 +61,20 @@ class _Columns(NamedTuple):
     has_row_names: bool = False
 
 
-def read_layout(path: Path, options: ReadOptions, whole_file: tuple[str, list[Note]] | None = None) -> Layout:
-    """Find the encoding, the separator and the header of a file.
-
-    Args:
-        path: the file.
-        options: what the member has set about reading its files.
-        whole_file: what `encoding_of` returned, if the whole file was looked at already.
+def read_layout(path: Path, options: ReadOptions) -> Layout:
+    """Find the separator and the header of a file.
 
     Raises:
-        InvalidConfig: the file is empty, or its encoding is unclear.
+        InvalidConfig: the file is empty, or does not fit its encoding.
     """
-    head = read_head(path)
-    encoding, notes = whole_file or _encoding(path, head, options)
-    layout = layout_of(path, codecs.getincrementaldecoder(encoding)().decode(head), encoding, options)
-    return replace(layout, notes=(*notes, *layout.notes))
+    encoding = encoding_of(path, options.encoding)
+    return layout_of(path, codecs.getincrementaldecoder(encoding)().decode(read_head(path)), encoding, options)
 
 
 def read_head(path: Path) -> bytes:
     """Return the start of a file, which shows its layout."""
     with open_bytes(path) as file:
         return bytes(file.read(SAMPLE_BYTES))
-
-
-def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, list[Note]]:
-    """Return UTF-8 if the file's start is valid UTF-8; otherwise examine the whole file."""
-    try:
-        codecs.getincrementaldecoder("utf-8")().decode(head)
-    except UnicodeDecodeError:
-        return encoding_of(path, options.encoding)
-    has_zero_bytes = b"\0" in head  # UTF-16 text has them, and may pass as UTF-8.
-    return encoding_of(path, options.encoding) if has_zero_bytes else ("utf-8", [])
 
 
 def layout_of(path: Path, head: str, encoding: str, options: ReadOptions, odd_rows: int = 0) -> Layout:

@@ -36,7 +36,7 @@ def read_typed(
         path: the file, or the folder of parts.
         kind: its format: "Parquet", "folder", "Feather", "Arrow" or "JSON".
         choose: gets the names of all columns, and returns the positions of those to read, in ascending order.
-        encoding: of a JSON file that is not UTF-8; None to guess it.
+        encoding: of a JSON file that is not UTF-8.
 
     Raises:
         InvalidConfig: the file cannot be read, and the message can say why.
@@ -146,12 +146,13 @@ def _read_json(path: Path, encoding: str | None) -> Any:
     import pyarrow as pa  # noqa: PLC0415
     import pyarrow.json as arrow_json  # noqa: PLC0415
 
-    encoding, _ = encoding_of(path, encoding)
+    encoding = encoding_of(path, encoding)
     # Arrow's reader is fast, but needs UTF-8, an object in each line, and one type in each column.
-    with suppress(pa.ArrowException), open_bytes(path) as file:
-        table = arrow_json.read_json(file)
-        _verify_has_rows(path, table)
-        return table
+    if encoding.startswith("utf-8"):
+        with suppress(pa.ArrowException), open_bytes(path) as file:
+            table = arrow_json.read_json(file)
+            _verify_has_rows(path, table)
+            return table
     return _read_json_in_python(path, encoding)
 
 
