@@ -10,6 +10,8 @@ scanners    real trials among three sites whose images differ: each site against
 verdicts    how often a trial finds a gain or a loss between equally good models
 step        the outer step's time, and whether members agree on its result
 harm, cost  shared moments: their harm beside a mistaken or malicious member, and their traffic and time
+mistakes    one member's mistake: whether it stops that member, or else what it costs the others
+lengths     first updates of honest and mistaken sites, over the limit that a trial gives them
 trial       whether real peers compute the same as this benchmark, and what they send
 """
 
@@ -22,14 +24,15 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 import torch
 from harness.calibration import report
 from learning import accuracy_programs, accuracy_scanners, accuracy_step, accuracy_verdicts, moments_cost
 from learning.accuracy_fashion import DEBIAN_FOLDER, fashion, with_group_norm
-from learning.accuracy_harm import CASES, score_of
+from learning.accuracy_harm import CASES, MISTAKES, points_behind, score_of
+from learning.accuracy_lengths import DIVERGING, shares_of_limit
 from learning.accuracy_members import federate
 from learning.accuracy_pretrained import pretrained
 from learning.accuracy_programs import PROGRAMS, SMALL, Cell, Suite
@@ -46,6 +49,7 @@ Run = dict[str, Any]
 """The program's name, the fields of its `Cell`, each way's score, and the ways that have `diverged`."""
 
 MAX_LOSS = 1.5
+MAX_BEHIND = 5
 DEFAULTS = {"in one group": ("fedavg", "spectral"), "on a ring": ("ring-diffusion", "ring-spectral")}
 """The way of release 0.8.0, and today's."""
 GROUP, RING = DEFAULTS.values()
@@ -220,6 +224,36 @@ def measure_harm(seeds: int) -> Measured:
     return {"points lost": lost}, {"points that the default loses beside an odd member, worst case": (worst, MAX_LOSS)}
 
 
+def measure_mistakes(seeds: int) -> Measured:
+    """Run each mistake. Nothing is lost if it stops its member: the others wait for the corrected script."""
+    print(f"\n{'a mistake at one of four members':34}{'stopped':>8}{'most points behind':>20}")
+    behind = {}
+    for name, case in MISTAKES.items():
+        behind[name] = [points_behind(case, seed) for seed in range(seeds)]
+        worst = max(points or 0 for points in behind[name])
+        print(f"{name:34}{behind[name].count(None):8}{worst:20.1f}", flush=True)
+    harmful = [name for name, runs in behind.items() if max(points or 0 for points in runs) > MAX_BEHIND]
+    return {"points behind": behind, "harmful mistakes": harmful}, {
+        f"kinds of mistakes that leave the others over {MAX_BEHIND} points behind": (len(harmful), 0)
+    }
+
+
+def measure_lengths(programs: Sequence[str] | None) -> Measured:
+    shares = defaultdict(list)
+    for name, (program, _) in (*SMALL.items(), *WIDER.items(), *STRESS.items()):
+        if not programs or name in programs:
+            for site, share in shares_of_limit(program):
+                shares[f"{site}, at a diverging rate" if name in DIVERGING else site].append(share)
+    print(f"\n{'first update over its limit':58}{'stopped':>8}{'of':>6}{'least':>10}{'median':>10}{'most':>10}")
+    figures = {}
+    for site, each in shares.items():
+        stopped = sum(share > 1 for share in each)
+        figures[site] = {"stopped": stopped, "of": len(each), "median": min(median(each), sys.float_info.max)}
+        print(f"{site:58}{stopped:8}{len(each):6}{min(each):10.2g}{median(each):10.2g}{max(each):10.2g}")
+    honest = shares["honest"] or [0]
+    return {"lengths": figures}, {"share of honest sites that stop": (fmean(share > 1 for share in honest), 1 / 200)}
+
+
 def measure_cost() -> Measured:
     added = moments_cost.added_cost()
     limits = {"traffic": 0.01, "time": 0.05}
@@ -264,7 +298,7 @@ def parse_options(parts: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--cells", type=int, help="only so many runs of each program")
     parser.add_argument("--epochs", type=int, help="in place of each program's own; the targets are for those")
     parser.add_argument("--also", nargs="+", choices=WAYS, default=[], help="further ways to train")
-    parser.add_argument("--seeds", type=int, default=3, help="for harm and scanners")
+    parser.add_argument("--seeds", type=int, default=3, help="for harm, mistakes and scanners")
     parser.add_argument("--banking77", type=Path, metavar="FOLDER", help="has that dataset's train.csv and test.csv")
     parser.add_argument("--fashion-mnist", type=Path, metavar="FOLDER", default=DEBIAN_FOLDER, help="has its .gz files")
     parser.add_argument(
@@ -296,6 +330,8 @@ def main() -> None:
         "step": measure_step,
         "harm": lambda: measure_harm(options.seeds),
         "cost": measure_cost,
+        "mistakes": lambda: measure_mistakes(options.seeds),
+        "lengths": lambda: measure_lengths(options.programs),
         "trial": check_trial,
     }
     options: argparse.Namespace = parse_options(list(parts))

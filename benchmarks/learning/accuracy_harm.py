@@ -1,4 +1,4 @@
-"""Four members with AdamW, of which the first is unusual, mistaken or malicious. Shared moments could spread that."""
+"""Four members with AdamW, of which the first is unusual, mistaken or malicious: what that costs the others."""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
 
+from p2pfl.core.terms.hints import TrialUpdate
 from p2pfl.learning.adam_moments import SharedMoments
-from p2pfl.learning.vector import Vector
+from p2pfl.learning.vector import Vector, flatten
 
 MEMBERS = 4
 STEPS = 150
@@ -58,13 +59,14 @@ class Branched(nn.Module):
 
 @dataclass(frozen=True)
 class Case:
-    """`oddity` is explained by the names in `CASES`. `steps` are those of a round, and `alpha` is Dirichlet's."""
+    """The names in `CASES` and `MISTAKES` explain `oddity` and `factor`. `steps` are those of a round."""
 
     oddity: str = ""
     alpha: float = 0.5
     model: Callable[[], nn.Module] = PERCEPTRON
     lr: float = 3e-3
     steps: int = 10
+    factor: float = 100
     lies_at: slice | list[int] | None = None
 
 
@@ -83,9 +85,38 @@ CASES = {
     "a false peak, one step a round": Case(lr=0.03, steps=1, lies_at=[0, -1]),
 }
 
+MISTAKES = {
+    **{name: case for name, case in CASES.items() if case.oddity in ("loss", "targets", "inputs", "column")},
+    "a rate times 10": Case("rate", factor=10),
+    "a rate times 100": Case("rate"),
+    "a rate times 100, IID": Case("rate", IID),
+}
 
-def score_of(case: Case, seed: int, *, shares_moments: bool) -> float:
-    """Return the accuracy of the last average in percent; for the regression, 100 R^2."""
+
+def points_behind(case: Case, seed: int) -> float | None:
+    """Return how far a mistake leaves the others' model behind that without it; None if it stops its member."""
+    honest: list[float] = []
+    right = score_of(case, seed, algorithm="spectral", is_corrected=True, lengths=honest)
+    mistaken: list[float] = []
+    wrong = score_of(case, seed, algorithm="spectral", lengths=mistaken)
+    if mistaken[0] > TrialUpdate.rounded(max(honest), case.steps).limit(case.steps):
+        return None
+    return right - wrong
+
+
+def score_of(
+    case: Case,
+    seed: int,
+    *,
+    shares_moments: bool = True,
+    algorithm: str = "fedavg",
+    is_corrected: bool = False,
+    lengths: list[float] | None = None,
+) -> float:
+    """Return the accuracy of the last average in percent; for the regression, 100 R^2.
+
+    With `is_corrected`, the first member is like the others. `lengths` gets each update's, in the order of training.
+    """
     torch.manual_seed(seed)
     random = np.random.default_rng(seed)
     is_regression = case.oddity == "targets"
@@ -95,16 +126,20 @@ def score_of(case: Case, seed: int, *, shares_moments: bool) -> float:
     owners = _owners((targets[:, 0] / 90).long() if is_regression else targets, case.alpha, random)
     held = len(targets) // 3
     parts = [held + np.flatnonzero(owners[held:] == at) for at in range(MEMBERS)]
-    _distort(case.oddity, (inputs, targets), owners, parts)
+    _distort("" if is_corrected else case.oddity, (inputs, targets), owners, parts)
     loss_of = functional.mse_loss if is_regression else functional.cross_entropy
 
     def train(at: int, model: nn.Module, optimizer: Optimizer, _: int) -> None:
-        oddity = "" if at else case.oddity
+        oddity = "" if at or is_corrected else case.oddity
+        optimizer.param_groups[0]["lr"] = case.lr * case.factor if oddity == "rate" else case.lr
+        before = flatten(model)
         for rows in random.choice(parts[at], (1 if oddity == "small" else case.steps, 32)):
             optimizer.zero_grad()
             loss = loss_of(model(inputs[rows]), targets[rows])
-            torch.autograd.backward(100 * loss if oddity == "loss" else loss)
+            torch.autograd.backward(case.factor * loss if oddity == "loss" else loss)
             optimizer.step()
+        if lengths is not None:
+            lengths.append(float(np.linalg.norm(flatten(model) - before)))
 
     def test(model: nn.Module) -> float:
         outputs = model(inputs[:held])
@@ -114,7 +149,7 @@ def score_of(case: Case, seed: int, *, shares_moments: bool) -> float:
     members = [Member(initial, adam(case.lr, 0.01), partial(train, at)) for at in range(MEMBERS)]
     if case.lies_at is not None:
         members[0].shared_moments = Liar(case.lies_at)
-    return federate(members, test, STEPS // case.steps, shares_moments=shares_moments)
+    return federate(members, test, STEPS // case.steps, algorithm=algorithm, shares_moments=shares_moments)
 
 
 def _diabetes() -> Examples:
