@@ -212,3 +212,14 @@ def test_the_scripts_own_locals_are_left_whole():
     settings = locals()
     list(held_objects())
     assert settings["rate"] == rate
+
+
+def test_an_encoder_may_number_the_users_of_a_personal_table_only():
+    model = nn.ModuleDict({"user": nn.Embedding(100, 2), "item": nn.Embedding(40, 2)})
+    personal = {"algorithm": "partial-sharing", "options": {"personal": ["user"]}}
+    user_encoder = LabelEncoder().fit(range(30))
+    with StandIn(model, 1).as_peer(**personal):
+        p2pfl.join("bank", model).close()
+        item_encoder = copy.deepcopy(user_encoder)  # noqa: F841 - the script holds it
+        with pytest.raises(ScriptStopped, match="item_encoder"):
+            p2pfl.join("bank", model)

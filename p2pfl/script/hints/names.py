@@ -15,19 +15,14 @@ from typing import Any, Literal
 
 from p2pfl.core.terms.hints import MAX_VARIABLES, VARIABLE
 from p2pfl.script.hints.columns import gives_inputs, is_frame, selects_inputs
-from p2pfl.script.hints.sizes import Layer, Sizes, words_of
+from p2pfl.script.hints.sizes import FEWEST_ROWS, SPARE_ROWS, Layer, Sizes, shares_word, table_for
 from p2pfl.script.variables import Held, attributes_of, is_a
 
 Kind = Literal["dataset", "classes", "rows", "columns"]
 Numbers = dict[str | int, int]
 
-FEWEST_ROWS = 20
-"""A shorter dict fits almost any embedding."""
 _MAX_NAMES = 10**7
-_SPARE_ROWS = 5
-"""For padding, unknown words and the like."""
 _OF_CLASSES = ("classes", "class_names")
-_FILLERS = {"", "to", "id", "idx", "index", "row", "map", "emb", "embed", "embedding", "model", "self"}
 _FILE_NAME = re.compile(r"\.[A-Za-z][A-Za-z0-9]{1,10}$")
 
 
@@ -115,8 +110,8 @@ class _Search:
 
     def _as_rows_or_classes(self, held: Held, numbers: Numbers, *, is_dict: bool, has_texts: bool) -> Names | None:
         count = len(numbers)
-        table = self._table(held, numbers)
-        is_full = table is not None and table.size - count <= _SPARE_ROWS
+        table = table_for(self._sizes, held.name, count, max(numbers.values()))
+        is_full = table is not None and table.size - count <= SPARE_ROWS
         if not is_full and has_texts and self._is_of_outputs(held, count):
             if held.path[:-1] in self._datasets:  # Its `classes` stand for the dataset.
                 return None
@@ -124,7 +119,7 @@ class _Search:
         if table is None:
             return Names(held.name, "classes", numbers, self._head(count), fits=False)
         # Scripts number much else, such as their files or persons. Only a dict of texts needs no further sign.
-        is_likely = _shares_word(held, table) or (has_texts and not self._sizes.has_tokenizer)
+        is_likely = shares_word(held.name, table) or (has_texts and not self._sizes.has_tokenizer)
         return Names(held.name, "rows", numbers, table, (is_full and (is_dict or has_texts)) or (is_dict and is_likely))
 
     def _may_fit(self, held: Held, count: int) -> bool:
@@ -134,7 +129,7 @@ class _Search:
         ]
         if issubclass(type(held.value), dict):
             return bool(tables) or self._is_of_outputs(held, count)
-        is_full = any(size - count <= _SPARE_ROWS for size in tables)
+        is_full = any(size - count <= SPARE_ROWS for size in tables)
         is_of_columns = any(count <= frame.shape[1] for frame in self._frames.values())
         return is_full or is_of_columns or self._is_of_outputs(held, count)
 
@@ -145,28 +140,6 @@ class _Search:
 
     def _head(self, count: int) -> Layer:
         return min(self._sizes.heads, key=lambda head: head.size != count, default=Layer("", 0))
-
-    def _table(self, held: Held, numbers: Numbers) -> Layer | None:
-        """Return the embedding, or the first layer of a bag of words, that the names most likely number."""
-        count = len(numbers)
-        last = max(numbers.values())
-        if count < FEWEST_ROWS or last >= 2 * count:
-            return None
-        bags = [self._sizes.first] if 0 <= self._sizes.first.size - count <= _SPARE_ROWS else []
-        return min(
-            (table for table in (*self._sizes.tables, *bags) if last < table.size),
-            key=lambda table: (
-                not _shares_word(held, table),
-                table.size - count > _SPARE_ROWS,
-                not table.is_personal,
-                table.size,
-            ),
-            default=None,
-        )
-
-
-def _shares_word(held: Held, table: Layer) -> bool:
-    return bool(words_of(held.name) & words_of(table.name) - _FILLERS)
 
 
 def _are_files(numbers: Numbers) -> bool:

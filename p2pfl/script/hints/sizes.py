@@ -8,6 +8,12 @@ from p2pfl.learning.tensors.tensor_names import bare
 from p2pfl.script.model.leaves import is_instance, is_torch_model
 from p2pfl.script.model.weights import Weights
 
+FEWEST_ROWS = 20
+"""Fewer names fit almost any embedding."""
+SPARE_ROWS = 5
+"""For padding, unknown words and the like."""
+_FILLERS = {"", "to", "id", "idx", "index", "row", "map", "emb", "embed", "embedding", "model", "self"}
+
 
 class Layer(NamedTuple):
     """A layer's name, and its number of inputs, outputs or rows."""
@@ -76,14 +82,35 @@ def _layer(key: str, size: int, personal: Collection[str]) -> Layer:
     return Layer(bare(key).removesuffix(".weight"), int(size), bare(key) in personal)
 
 
-def words_of(name: str) -> set[str]:
+def table_for(sizes: Sizes, variable: str, count: int, last: int) -> Layer | None:
+    """Return the embedding or bag of words that so many names, with numbers up to `last`, most likely index."""
+    if count < FEWEST_ROWS:
+        return None
+    bags = [sizes.first] if 0 <= sizes.first.size - count <= SPARE_ROWS else []
+    return min(
+        (table for table in (*sizes.tables, *bags) if last < table.size),
+        key=lambda table: (
+            not shares_word(variable, table),
+            table.size - count > SPARE_ROWS,
+            not table.is_personal,
+            table.size,
+        ),
+        default=None,
+    )
+
+
+def shares_word(variable: str, table: Layer) -> bool:
+    return bool((_words_of(variable) & _words_of(table.name)) - _FILLERS)
+
+
+def _words_of(name: str) -> set[str]:
     """Return the words in a variable's or a layer's name, in the singular."""
     return {word.lower().removesuffix("s") for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
 
 
 def table_remedy(table: Layer, variable: str = "") -> str:
     """Say how an embedding's rows get one meaning at all sites, by what its name or that of its dict suggests."""
-    words = words_of(f"{table.name} {variable}")
+    words = _words_of(f"{table.name} {variable}")
     personal = (
         "if its rows are this site's own users, keep it personal: --set training.algorithm=partial-sharing "
         f"--set 'training.options.personal=[\"{table.name}\"]'"

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.script.hints.sizes import Sizes
+from p2pfl.script.hints.sizes import Sizes, table_for
 from p2pfl.script.variables import Held, walk
 from p2pfl.script.warning import Mistake
 
@@ -14,8 +14,9 @@ OWN_TRANSFORMER = Mistake(
     "local-inputs",
     "the script has fitted its own {kind}, in the variable {name}, so the same row may give other inputs at each "
     "member, which spoils the average",
-    "fit it on all members' rows with p2pfl.fit(transformer, rows); if all load the same one, compare it with "
-    "same={{'{name}': ...}} and its fitted values; if it is meant to be local, pass same={{}}",
+    "fit it on all members' rows with p2pfl.fit(transformer, rows); if all load the same one, put its fitted "
+    "values into same=; if it numbers this site's own users, name their table in training.options.personal; if it is "
+    "meant to be local, pass same={{}}",
 )
 OWN_FEATURES = replace(
     OWN_TRANSFORMER,
@@ -48,19 +49,29 @@ def own_transformer(held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], s
         return None
     shared = [each.value for each in walk([{"pooled": list(pooled)}])]
     agreed = set(_leaves([same, [each for each in pooled if isinstance(each, list | tuple)]]))
-    agreed.update(_leaves([_fitted_values(each) for each in shared if _depends_on_rows(each)]))
-    personal = [layer.size for layer in (*sizes.tables, *sizes.heads) if layer.is_personal]
+    agreed.update(_leaves([_fitted_values(each) for each in shared if _is_of_sklearn(each)]))
     for each, mistake in own:
-        if not (any(each.value is part for part in shared) or _may_stay(each.value, agreed, personal)):
+        values = [leaves for array in _fitted_values(each.value) if (leaves := set(_leaves(array)))]
+        is_agreed = not values or any(leaves <= agreed for leaves in values)
+        if not (is_agreed or any(each.value is part for part in shared) or _is_for_personal_layer(each, sizes)):
             return mistake.format(kind=type(each.value).__name__, name=each.path[0])
     return None
 
 
-def _may_stay(transformer: Any, agreed: set[Any], personal_sizes: Collection[int]) -> bool:
-    if len(getattr(transformer, "classes_", ())) in personal_sizes:
-        return True
-    values = [leaves for each in _fitted_values(transformer) if (leaves := set(_leaves(each)))]
-    return not values or any(leaves <= agreed for leaves in values)
+def _is_of_sklearn(value: Any) -> bool:
+    return _depends_on_rows(value) or str(type(value).__module__).startswith(_CHOOSING)
+
+
+def _is_for_personal_layer(encoder: Held, sizes: Sizes) -> bool:
+    """Return whether it numbers the rows of a personal table, or the outputs of a personal head."""
+    state = vars(encoder.value)
+    counts = [len(state["classes_"])] if "classes_" in state else [len(each) for each in state.get("categories_", ())]
+    if len(counts) != 1:
+        return False
+    (count,) = counts
+    layers = [each for each in (*sizes.heads, *sizes.tables) if each.size == count]
+    table = table_for(sizes, encoder.name, count, count - 1)
+    return any(layer.is_personal for layer in (layers if table is None else [table]))
 
 
 def _fitted_values(transformer: Any) -> list[Any]:
