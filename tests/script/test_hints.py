@@ -133,10 +133,16 @@ def test_the_users_of_a_personal_layer_are_neither_taken_nor_compared():
 
 def test_what_went_into_a_union_or_came_from_it_is_not_compared(monkeypatch):
     union = sorted({*CLASSES, *OTHER_CLASSES})
-    variables = {"own": OTHER_CLASSES, "index": numbered(union), "raw": Folders(OTHER_CLASSES), "train": Folders(union)}
+    variables = {"own": OTHER_CLASSES, "index": numbered(union), "raw": Folders(OTHER_CLASSES)}
+    variables["train"] = p2pfl.relabel(variables["raw"], union)
     assert digests_of(classifier(), pooled=[union], **variables) == {}
     monkeypatch.setattr(joined, "fitted_for", lambda _: [union])
     assert join_with(classifier(), digests_of(classifier(), raw=Folders(CLASSES)), variables) == []
+
+
+def test_a_dataset_that_is_relabeled_to_a_written_list_is_compared_by_that():
+    raw = Folders(CLASSES[:2])
+    assert list(digests_of(classifier(), raw=raw, train=p2pfl.relabel(raw, CLASSES))) == ["train.classes"]
 
 
 def test_a_dataset_that_was_not_relabeled_is_still_compared():

@@ -77,11 +77,16 @@ class _Search:
         has_columns = sizes.first.size > 1 and len(pooled) == len(lists) + len(encoders)
         self._frames = {id(each.value): each.value for each in held if has_columns and is_frame(each.value)}
         self._datasets = {each.path: classes for each in held if (classes := _classes_of(each.value))}
-        self._is_relabeled = bool(encoders) or any([*classes] in lists for classes in self._datasets.values())
+        # What has been relabeled, or has given its classes for that, keeps this site's own.
+        relabeled = [each.path for each in held if is_a(each.value, "p2pfl.script.inputs.relabel", "Relabeled")]
+        self._compared_datasets = [] if encoders else relabeled or list(self._datasets)
 
     def candidates(self) -> Iterator[Names]:
-        for path, classes in () if self._is_relabeled else self._datasets.items():
-            yield Names(".".join((*path, "classes")), "dataset", classes, self._head(len(classes)), len(classes) > 1)
+        for path, classes in self._datasets.items():
+            is_pooled = any(values == classes.keys() for values in self._pooled)
+            if path in self._compared_datasets and not is_pooled:
+                variable = ".".join((*path, "classes"))
+                yield Names(variable, "dataset", classes, self._head(len(classes)), fits=len(classes) > 1)
         for each in self._held:
             if id(each.value) in self._frames:
                 yield from self._of_frame(each)
