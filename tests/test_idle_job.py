@@ -8,6 +8,7 @@ from tests.script_job import ROUNDS, SCRIPT, START, TARGETS, run_script_job
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
+@pytest.mark.allow("model-unchanged")
 def test_a_warm_up_from_a_rate_of_0(tmp_path):
     code = SCRIPT.replace("0.1 *", "0.1 * min(round, 1) *")
     job, weights = run_script_job(tmp_path, {}, TARGETS, code=code)
@@ -25,6 +26,7 @@ def test_patience_ends_with_the_best_model(tmp_path):
     np.testing.assert_allclose(weights, best, atol=1e-3)
 
 
+@pytest.mark.allow("model-unchanged")
 def test_eight_members_of_which_three_are_idle(tmp_path):
     targets = dict(zip((f"bank-{letter}" for letter in "abcdefgh"), (1, 2, 3, 4, 5, 0, 0, 0), strict=True))
     code = SCRIPT.replace("0.1 *", '0.1 * (sys.argv[1] != "0") *')

@@ -441,8 +441,8 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
             "results": [", ".join(str(folder / name) for name in files)],
         }
     )
-    if faults := [each for each in result.mistakes if each.outcome == "stopped"]:
-        raise error_for(faults[0])
+    if result.fault is not None:
+        raise error_for(result.fault)
     _show_next(folder, settings, result.losing_sites)
 
 

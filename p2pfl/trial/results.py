@@ -57,6 +57,7 @@ class Result(Comparison):
         shared: in the row `federated`, the metrics over the examples of all peers; None if they share none.
         best_round: after how many rounds the global model was best by `training.monitor`.
         mistakes: the records behind those `warnings` that are about the script.
+        fault: see `common_fault`.
         advice: on a large gap to the baseline.
         gains: with `--sites`, what each site gains over training alone, if that can be judged.
         own_statistics: the same with its own statistics of batch norm, for the sites that should keep these.
@@ -72,6 +73,7 @@ class Result(Comparison):
     shared: Comparison | None = None
     best_round: int | None = None
     mistakes: Sequence[Mistake] = ()
+    fault: Mistake | None = None
     advice: Sequence[Advice] = ()
     gains: Mapping[str, Gain] = field(default_factory=dict)
     own_statistics: Mapping[str, Gain] = field(default_factory=dict)
@@ -187,7 +189,13 @@ def is_clipping_safe(charter: Charter, federated: Sequence[Record], curve: Curve
 def mistakes_of(record: Record) -> list[Mistake]:
     """Return the mistakes of a copy that has ended. Only then is it known that an array has remained alone."""
     scrambled = [SCRAMBLED.format(count=count) for count, is_sequence in record.is_sequence.items() if is_sequence]
-    return [*scrambled[:1], *record.mistakes]
+    return [*scrambled[:1], *(each for each in record.mistakes if each.outcome != "stopped")]
+
+
+def common_fault(records: Sequence[Record]) -> Mistake | None:
+    """Return why no peer can use the result. If only some cannot, their warnings are the trial's answer."""
+    faults = [next((each for each in record.mistakes if each.outcome == "stopped"), None) for record in records]
+    return faults[0] if all(faults) else None
 
 
 def each_once(of_peers: Mapping[str, Sequence[str]]) -> list[str]:

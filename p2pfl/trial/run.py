@@ -60,6 +60,7 @@ from p2pfl.trial.results import (
     NOT_COMPARABLE,
     Result,
     clip_margin,
+    common_fault,
     doubts,
     each_once,
     federated_curve,
@@ -629,6 +630,7 @@ class Trial:
             workload=workload_of(
                 read_terms(self._folder / CHARTER_FILE), dict(zip(runs, records, strict=True)), self._settings.labels
             ),
+            fault=common_fault(records),
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
             sites={
                 site: site_rows(self._records("local-only")[index], runs[site], charter.training)

@@ -339,6 +339,7 @@ for step in federation:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.allow("model-unchanged")
 def test_members_with_and_without_step_lose_no_step_to_a_restart(tmp_path):
     start = nn.Linear(2, 1, bias=False)
     nn.init.zeros_(start.weight)

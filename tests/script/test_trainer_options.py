@@ -211,6 +211,7 @@ def test_lightning_refuses_before_it_joins(lightning):
 @pytest.mark.long
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("hook", ["on_train_end", "on_fit_end", "on_train_epoch_end", "on_save_checkpoint"])
+@pytest.mark.allow("trains-alone")
 def test_lightning_ends_with_the_global_model_beside_a_callback_with_a_copy(lightning, tmp_path, hook, order):
     class Copying(lightning.Callback):
         def on_train_batch_start(self, trainer, module, *_):
