@@ -35,6 +35,7 @@ TINY = {
     "paths": "--megabytes 4 --repeats 1 --round-trip 0.02 --rate 5 --only relay",
     "personalized": "--rows 2000",
     "plain_loop": "--peers 3 --repeats 1 --parts resnet,tiers",
+    "differing_sites": "--only codes --epochs 2",
     "pooled_fit": "--rows 2000 --columns 10 --repeats 1",
     "private_step": "--repeats 1 --only linear",
     "ranks": "--megabytes 1 --rounds 2",

@@ -51,6 +51,7 @@ NAMES = (
     "scoring",
     "ranks",
     "pooled_fit",
+    "differing_sites",
     "script_passing",
     "script_round",
     "script_mistakes",

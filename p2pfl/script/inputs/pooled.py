@@ -87,7 +87,9 @@ class Numbers:
             cells = np.flatnonzero(totals["histogram"] > 0)
             self._histogram = Distribution(self._estimates(HISTOGRAM, cells), totals["histogram"][cells])
         if "extremes" in totals:
-            negated_low, high = map(highest_cell, totals["extremes"])
+            # A total may be a last digit below a power of two, which would count as the cell before.
+            words = totals["extremes"] * (1 + _ROUNDING if feature.has_outer_ends else 1)
+            negated_low, high = map(highest_cell, words)
             if negated_low is not None and high is not None:
                 cells = np.array([EXTREMES.size - 1 - negated_low, high])
                 self._extremes = Distribution(self._estimates(EXTREMES, cells))

@@ -10,11 +10,12 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 from sklearn.compose import make_column_transformer
+from sklearn.feature_extraction.text import HashingVectorizer, TfidfTransformer
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, RobustScaler, StandardScaler
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.inputs import INPUTS_FILE
+from p2pfl.core.inputs import INPUTS_FILE, Inputs, ListedUnion
 from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.training import draft
 from p2pfl.script.links.alone.plan import plan_for
@@ -61,6 +62,31 @@ def test_a_function_hides_neither_its_parameters_nor_the_columns_that_it_reads(b
     assert "the sum of the values, which shows a row's own if few rows have one" in summary.others_learn
     for text in summary:
         assert not re.search(r"[a-z]+ [a-z]+", re.sub(r'".*?"|p2pfl run', "", reword("zh", text)))
+
+
+def test_the_approver_reads_a_union_and_what_is_summed_of_texts(banks, tmp_path):
+    words = make_pipeline(HashingVectorizer(n_features=64), TfidfTransformer())
+    transformers = list_for(words, ["a note"] * 9).transformers
+    inputs = Inputs(format=1, transformers=transformers, unions=(ListedUnion(name="item", values=("tea", "wine")),))
+    trial = trial_in(tmp_path, inputs=INPUTS_FILE, shared={"statistics": STATISTICS})
+    (trial / INPUTS_FILE).write_bytes(inputs.content())
+    told = []
+    job = banks["bank-a"].propose(like=trial, tell=told.append)
+    assert '- "item" has the categories "tea", "wine"' in told
+    banks.carry()
+    summary = banks["bank-b"].job(job.id).summary()
+    assert '"item" has the categories "tea", "wine"' in summary.reads
+    assert "the number of texts with each hashed word" in summary.others_learn
+    for text in summary:
+        assert not re.search(r"[a-z]+ [a-z]+", re.sub(r'".*?"|p2pfl run', "", reword("zh", text)))
+
+
+def test_only_a_whole_alone_of_a_new_model_is_a_baseline(banks, tmp_path):
+    bank = banks["bank-a"]
+    first = finish(banks, bank.propose(like=trial_with(tmp_path, WRITTEN)))
+    later = bank.propose(continues=first, tell=print)
+    runs = ((first, None), (first, 1), (later, None))
+    assert [plan_for(bank, job.id, rounds).is_baseline for job, rounds in runs] == [True, False, False]
 
 
 def test_a_member_can_check_its_file_before_it_approves(banks, tmp_path):

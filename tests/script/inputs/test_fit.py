@@ -1,9 +1,5 @@
 """`p2pfl.fit` and transformers in `secure_sum`, as a script calls them in a trial and at a member."""
 
-from contextlib import contextmanager
-from dataclasses import replace
-from unittest import mock
-
 import numpy as np
 import pytest
 from sklearn.preprocessing import LabelEncoder, OneHotEncoder, StandardScaler
@@ -12,41 +8,10 @@ from torch import nn
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE
-from p2pfl.script.links.opening import FOLDER
-from p2pfl.script.role import Role
-from p2pfl.script.sharing import statistics
+from tests.script.inputs.processes import first_copy, member_after_trial
 from tests.script.inputs.sites import patients
-from tests.script.pooling_peer import Pooling
 
 A, B = patients(0), patients(1)
-
-
-@contextmanager
-def new_process(environment):
-    with (
-        mock.patch.dict("os.environ", environment),
-        mock.patch.multiple(statistics, _sums={}, _listings={}, _fitted={}),
-    ):
-        yield
-
-
-def first_copy(folder, **options):
-    role = Role(str(folder), "centralized", 0, 3, None, 0, 0, **options)
-    role.folder.mkdir(exist_ok=True)
-    return new_process(role.environment())
-
-
-@contextmanager
-def member_after_trial(folder, script):
-    """Run a script as a trial's first copy, and yield the peer of a member of its job."""
-    with first_copy(folder):
-        script(A)
-    peer = Pooling(nn.Linear(1, 1))
-    path = folder / INPUTS_FILE
-    terms = replace(peer.terms(), inputs=path.read_text() if path.exists() else "")
-    peer.terms = lambda: terms
-    with peer.as_peer(), new_process({FOLDER: "bank"}):
-        yield peer
 
 
 def test_transformers_and_numbers_share_one_sum(tmp_path):

@@ -27,7 +27,9 @@ from sklearn.preprocessing import (
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from tests.script.inputs.sites import dense, distance, fit_together, patients, pooled, with_gaps
+from p2pfl.core.inputs import parse_inputs
+from p2pfl.script.inputs.fitting import Fitting
+from tests.script.inputs.sites import dense, distance, fit_together, list_for, patients, pooled, with_gaps
 
 NUMBERS = ["age", "weight", "income"]
 A, B, C = (patients(seed) for seed in range(3))
@@ -289,3 +291,49 @@ def test_an_uncentered_scaler_says_when_a_distance_from_zero_magnifies_the_cells
     outcome = fit_together(transformer, tables)
     assert (distance(outcome.fitted[0], transformer, tables) > 0.05) == is_far
     assert ["does not center" in each for each in outcome.warnings] == [True] * is_far
+
+
+def test_no_training_row_is_scaled_beyond_the_range():
+    tables = [table[NUMBERS] for table in (A, B, C)]
+    outcome = fit_together(MinMaxScaler(), tables)
+    fitting = Fitting("inputs", MinMaxScaler(), tables[0])
+    fitting.own_values(outcome.inputs.transformers[0])
+    as_summed = outcome.totals | {"inputs/extremes": np.nextafter(outcome.totals["inputs/extremes"], 0)}
+    scaled = fitting.fitted(as_summed)[0].transform(pooled(tables))
+    assert 0 <= scaled.min() < scaled.max() <= 1
+
+
+def test_a_list_of_release_0_10_keeps_the_middles_of_the_cells():
+    rows = A[["weight"]]
+    stored = list_for(MinMaxScaler(), rows).content().replace(b'"has_outer_ends": true', b'"is_written": false')
+    fitting = Fitting("inputs", MinMaxScaler(), rows)
+    middles, _ = fitting.fitted(fitting.own_values(parse_inputs(stored, "the list").transformers[0]))
+    (ends,) = fit_together(MinMaxScaler(), [rows]).fitted
+    assert ends.data_min_ < middles.data_min_ < middles.data_max_ < ends.data_max_
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda rows: rows.apply(lambda column: column.astype("category").cat.codes),
+        lambda rows: pd.factorize(rows.ward, sort=True)[0][:, None],
+        pd.get_dummies,
+    ],
+)
+def test_a_function_that_numbers_categories_is_refused(function):
+    with pytest.raises(InvalidConfig, match="depends on the other rows"):
+        fit_together(FunctionTransformer(function), [A[["ward"]]])
+
+
+@pytest.mark.parametrize("columns", [["smokes"], ["age"], ["smokes", "age"]])
+def test_nullable_columns_with_gaps_are_imputed(columns):
+    rows = A.assign(age=A.age // 20)[columns].convert_dtypes()
+    rows.iloc[50::9] = pd.NA
+    transformer = make_pipeline(SimpleImputer(strategy="most_frequent"), OneHotEncoder(handle_unknown="ignore"))
+    (fitted,) = fit_together(transformer, [rows]).fitted
+    assert np.array_equal(dense(fitted.transform(rows)), dense(clone(transformer).fit_transform(rows)))
+
+
+def test_too_many_products_are_refused_before_they_are_computed():
+    with pytest.raises(InvalidConfig, match="makes 1,373,701 columns"):
+        fit_together(PolynomialFeatures(3), [np.zeros((50_000, 200), np.float32)])

@@ -24,6 +24,8 @@ _SUMMED: dict[Part, str] = {
     "fractions": "how many members have other than whole numbers",
     "extremes": "each member's lowest and highest value to about 0.1 % or better, but not whose they are",
     "categories": "the number of rows in each category, which shows whether any row has a listed value",
+    "documents": "the number of texts",
+    "frequencies": "the number of texts with each hashed word, which can show that no member's text has a guessed word",
 }
 
 
@@ -41,14 +43,16 @@ def tell_inputs(draft: Charter, request: Request) -> None:
     if inputs is None:
         return
     person = request.dataset.person_column()
-    for feature in inputs.features():
+    for feature in (*inputs.features(), *_union_features(inputs)):
         is_person = person is not None and matched_names([feature.name], [person]) == (person,)
         if is_person and feature.categories is not None:
             raise InvalidConfig(
                 f"the list of inputs has the values of {feature.name!r}, which are your dataset's ids of persons; "
-                "leave that column out of p2pfl.fit, and run the trial again"
+                "leave that column out of p2pfl.fit and p2pfl.union, and run the trial again"
             )
     request.tell("all whom you invite will see this list of inputs, which comes from the trial's rows:")
+    for feature in _union_features(inputs):
+        request.tell(f"- {_feature_text(feature, most=None)}")
     for branch in inputs.branches():
         for feature in branch.features:
             request.tell(f"- {_feature_text(feature, most=None)}")
@@ -57,10 +61,10 @@ def tell_inputs(draft: Charter, request: Request) -> None:
     # A script may have taken a parameter from its rows, such as a function's table of names.
     for steps in dict.fromkeys(branch.steps for branch in inputs.branches() if "=" in branch.steps):
         request.tell(f"- the steps {printable(steps)}")
-    if any(feature.categories and not feature.is_written for feature in inputs.features()):
+    if inputs.unions or any(feature.categories and not feature.is_written for feature in inputs.features()):
         request.tell(
-            f"it lacks categories that only others have, and those with under {FEW_ROWS} rows if the encoder "
-            "tolerates unknown ones; to list them, write them into the script with categories="
+            f"it has the values of which a site in the trial, or a member in its survey, has {FEW_ROWS} rows; if "
+            "members may have others, collect these first with --survey"
         )
 
 
@@ -73,7 +77,7 @@ def input_facts(job: Job[Charter]) -> Iterator[Fact]:
         return
     if inputs is None:
         return
-    features = list(inputs.features())
+    features = [*_union_features(inputs), *inputs.features()]
     clauses = [_feature_text(feature, _NAMED_CATEGORIES) for feature in features[:_NAMED_COLUMNS]]
     if len(features) > _NAMED_COLUMNS:
         clauses.append(f"{len(features) - _NAMED_COLUMNS} more are in the job's file {INPUTS_FILE}")
@@ -83,6 +87,11 @@ def input_facts(job: Job[Charter]) -> Iterator[Fact]:
     yield Fact("reads", "inputs", "; ".join([opening, *clauses]))
     if job.charter.shared is not None and job.charter.shared.sums_statistics and (summed := _summed_clauses(inputs)):
         yield Fact("others_learn", "p2pfl.fit", "; ".join(summed), is_prominent=True)
+
+
+def _union_features(inputs: Inputs) -> list[Feature]:
+    """Return each result of `p2pfl.union` as the column of an encoder, which is described alike."""
+    return [Feature(name=each.name, kind="category", categories=each.values) for each in inputs.unions if each.values]
 
 
 def _summed_clauses(inputs: Inputs) -> list[str]:
