@@ -25,7 +25,7 @@ _OTHER_UNIT = 50
 """From this factor in center and spread, a column has another unit. Cents stay above it, though the list rounds."""
 _SPOILED = 10
 """A member with a twentieth of the rows, in a unit 50 times smaller, widens the pooled spread by more than this."""
-_USUAL_CODE = re.compile(r"-.*|0|(99+|88+|77+)\d?(\.9+)?|255|32767|65535|2147483647")
+_USUAL_CODE = re.compile(r"-\d+(\.9+)?|0|(99+|88+|77+)\d?(\.9+)?|255|32767|65535|2147483647")
 _UNMARKED = Mistake(
     "input-unmarked",
     "{share} of the rows lack a value in column {column!r}, which gets no indicator because the trial's rows had none",

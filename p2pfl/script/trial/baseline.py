@@ -17,7 +17,6 @@ from p2pfl.node.jobs.training.script.messages import (
     Request,
 )
 from p2pfl.node.jobs.training.script.values import checked_statistics, describe_statistics
-from p2pfl.script.inputs.own_lists import has_own_lists
 from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.peer_link import Load, Terms, read_terms
 from p2pfl.script.role import Role
@@ -57,8 +56,9 @@ class BaselineLink(LocalLink):
 
 def baseline_sum(role: Role, values: Values) -> Values:
     """Return a baseline's own values as the totals. The first copy's give the trial its list of statistics."""
-    if not (role.is_first or has_own_lists()):
-        return checked_statistics(load_charter(Path(role.trial, CHARTER_FILE)).shared_statistics, values)
+    charter = Path(role.trial, CHARTER_FILE)
+    if not role.is_first and charter.exists():  # Sites that unite their lists get here before there is one.
+        return checked_statistics(load_charter(charter).shared_statistics, values)
     listed = describe_statistics(values)
     role.tell("summed", statistics=_as_json(listed))
     return checked_statistics(listed, values)

@@ -17,6 +17,7 @@ from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, RobustScal
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE, Inputs, ListedUnion
 from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.inputs_file import trial_lists
 from p2pfl.node.jobs.training import draft
 from p2pfl.script.links.alone.plan import plan_for
 from p2pfl.web.language import reword
@@ -186,10 +187,8 @@ def test_real_members_with_unlike_files_end_with_one_transformer(tmp_path, p2pfl
     tables = [patients(0), with_gaps(patients(1), "age").iloc[:, ::-1], patients(2, ward="icu", weight=180.0)]
     for name, table in zip(BANKS, tables, strict=False):
         table.to_csv(f"{name}.csv", index=False)
-    report = p2pfl(
-        "run", "train.py", "--sites", ",".join(BANKS[:3]), "--rounds", 2, "--run", "trial", "--", "{site}.csv"
-    )
-    assert "categories=[['a', 'b', 'x', 'icu']]" in report
+    p2pfl("run", "train.py", "--sites", ",".join(BANKS[:3]), "--rounds", 2, "--run", "trial", "--", "{site}.csv")
+    assert trial_lists(tmp_path / "trial")["ward"] == ["a", "b", "icu", "x"]
     assert len(json.loads((tmp_path / "trial" / INPUTS_FILE).read_text())["transformers"]) == 2
 
     def saved():
@@ -201,6 +200,9 @@ def test_real_members_with_unlike_files_end_with_one_transformer(tmp_path, p2pfl
         job = bank.propose(like=tmp_path / "trial", tell=print)
         with run_at(banks, "bank-c", "--alone", "--job", job.id) as alone:
             assert "'weight' lies near 180" in alone.communicate(timeout=PATIENCE)[1]
+        assert not alone.returncode
+        (baseline,) = tmp_path.glob("runs/*/output/bank-c.pickle")
+        assert list(pickle.loads(baseline.read_bytes()).get_feature_names_out())[2:] == ["onehotencoder__ward_icu"]  # noqa: S301
         run_job(banks, job, crashing="bank-b")
         (output,) = {inputs.transform(rows).tobytes() for inputs in saved()}
         assert np.frombuffer(output).reshape(len(rows), -1)[:, :2].std(0) == pytest.approx(1, abs=1e-9)

@@ -63,6 +63,7 @@ def trial_of_sites(folder, script, sites, further=None, **options):
     collected = {site: Collected() for site in sites}
     for role in roles:
         role.folder.mkdir()
+        (role.folder / EVENTS_FILE).touch()
         with new_process(role.environment()):
             alone[role.site] = script(sites[role.site])
         for event in map(json.loads, (role.folder / EVENTS_FILE).read_text().splitlines()):
