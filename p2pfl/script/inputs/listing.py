@@ -2,7 +2,7 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
@@ -138,6 +138,18 @@ class Listing:
             own.stop_for_rare()
             lists |= own.as_lists(values)
         return {name: values for name, values in lists.items() if names is None or name in names}
+
+    def union_name(self, column: str, call: Hashable) -> str:
+        """Return the name of the list for a call of `union`.
+
+        Each call has its own, since two with equal values here may differ at another member. Only one that comes too
+        late for that, as from Lightning's `setup` or a notebook's cell, repeats an equal `call`.
+        """
+        if self.has_own_values or self._is_author:
+            is_in_time = self.role is None or not self.role.is_open("join")
+        else:
+            is_in_time = any(each.name == self.names.upcoming(column) for each in self.unions)
+        return self.names.new(column, call) if is_in_time else self.names.of(column, call)
 
     def united(self, own: OwnList) -> list[Any]:
         """Return the result of `union`."""

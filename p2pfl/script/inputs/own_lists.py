@@ -25,6 +25,8 @@ GAP = None
 _GAP_TEXT = "nan"
 _OTHERS = " (gaps and decimals)"
 """Ends the name of a column's second list, which has as text what is neither a string nor a whole number."""
+_LONGEST_NAME = MAX_TEXT - 40
+"""Leaves room for a number and for `_OTHERS`."""
 _LABEL_NAME = re.compile(r"(^|[^a-z])(label|class|target|outcome|y)(e?s)?$")
 RARE = Mistake(
     "rare-category",
@@ -148,11 +150,11 @@ class OwnList:
 
     def _check_origin(self, values: set[Any]) -> None:
         """Check a written list like a column if the script holds one of its values, which may be its origin."""
-        if is_range(values):
+        if is_range(values) or _are_classes(values):
             return
         column, rows = _held_column(values)
         is_from_rows = check_written(values, column, rows, self.caller)
-        if len(values) > MAX_WRITTEN and not is_from_rows and not _are_classes(values):
+        if len(values) > MAX_WRITTEN and not is_from_rows:
             stop(replace(_LONG, caller=self.caller).format(count=len(values)))
 
 
@@ -165,12 +167,21 @@ class Names:
 
     def of(self, column: str, call: Hashable) -> str:
         """Return the list's name. An equal `call`, as when Lightning repeats `setup`, gets the same one."""
-        column = column[: MAX_TEXT - 40]
-        if (column, call) not in self._by_call:
-            self._uses[column] += 1
-            number = self._uses[column]
-            self._by_call[column, call] = column if number == 1 else f"{column} #{number}"
-        return self._by_call[column, call]
+        return self.earlier(column, call) or self.new(column, call)
+
+    def earlier(self, column: str, call: Hashable) -> str | None:
+        return self._by_call.get((column, call))
+
+    def upcoming(self, column: str) -> str:
+        """Return the name that `new` would give."""
+        column = column[:_LONGEST_NAME]
+        return f"{column} #{self._uses[column] + 1}" if self._uses[column] else column
+
+    def new(self, column: str, call: Hashable) -> str:
+        name = self.upcoming(column)
+        self._uses[column[:_LONGEST_NAME]] += 1
+        self._by_call.setdefault((column, call), name)
+        return name
 
 
 class Categories(NamedTuple):

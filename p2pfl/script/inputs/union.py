@@ -15,7 +15,6 @@ from p2pfl.script.links.opening import FOLDER
 from p2pfl.script.links.remote.command import via
 from p2pfl.script.role import ALONE, own_role
 from p2pfl.script.sharing.statistics import listing_for, note_result
-from p2pfl.script.warning import script_line
 
 CALLER = "p2pfl.union"
 
@@ -50,8 +49,7 @@ def union(values: Any, *, persons: Any = None, folder: str | Path | None = None,
     is_written = bool(rows) and persons is None and is_plain_list(values)
     is_label = is_written or seems_label(column, rows)
     own = OwnList(
-        # Two calls with equal values at one member may differ at another.
-        listing.names.of(column or "union", (script_line(), frozenset(rows.items()))),
+        listing.union_name(column or "union", frozenset(rows.items())),
         f"column {column!r}" if column else "the list",
         CALLER,
         column,

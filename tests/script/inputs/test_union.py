@@ -100,13 +100,15 @@ def test_a_survey_s_names_narrow_the_lists():
     assert surveyed(script, names=["item", "salary"]) == {"item": ["tea"]}
 
 
-def test_calls_have_one_list_each_although_their_values_are_equal_here():
-    def script():
-        for _ in range(2):  # as in Lightning's setup
-            p2pfl.union(["a"])
-            p2pfl.union(["a"])
+def test_calls_have_one_list_each_although_their_values_are_equal_at_one_site(tmp_path):
+    def script(columns):
+        return [p2pfl.union(values) for values in columns]
 
-    assert list(surveyed(script)) == ["union", "union #2"]
+    sites = {"a": [["no"], ["no"], [1]], "b": [["no"], ["no", "yes"], [1]]}
+    listed = trial_of_sites(tmp_path, script, sites)[1]
+    assert listed == [["no"], ["no", "yes"], [1]]
+    with member_of(tmp_path):
+        assert script(sites["b"]) == script(sites["b"]) == listed  # as when a notebook's cell runs again
 
 
 def test_a_trial_lists_all_sites_values_and_each_baseline_has_its_own(tmp_path):

@@ -83,7 +83,7 @@ def input_facts(job: Job[Charter]) -> Iterator[Fact]:
         clauses.append(f"{len(features) - _NAMED_COLUMNS} more are in the job's file {INPUTS_FILE}")
     for branch in list(inputs.branches())[:_NAMED_COLUMNS]:
         clauses += _origin_clauses(branch, _NAMED_COLUMNS)
-    opening = "p2pfl run --alone checks your file against these inputs, and sends nothing"
+    opening = "p2pfl run --alone --rounds 1 checks your file against these inputs, and sends nothing"
     yield Fact("reads", "inputs", "; ".join([opening, *clauses]))
     if job.charter.shared is not None and job.charter.shared.sums_statistics and (summed := _summed_clauses(inputs)):
         yield Fact("others_learn", "p2pfl.fit", "; ".join(summed), is_prominent=True)
