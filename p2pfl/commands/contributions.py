@@ -14,7 +14,7 @@ import typer
 from p2pfl.commands.common import AsJson, emit, say
 from p2pfl.commands.job_common import say_all
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import quoted, table_lines
 
 if TYPE_CHECKING:
     from p2pfl.node.jobs.training.contributions.statement import Part, Statement
@@ -97,7 +97,7 @@ def statement_lines(statement: "Statement") -> list[str]:
     if statement.members:
         header = ["member", "value", "rounds", "share", "cost", "fee", "payment", "sent", "processor"]
         rows = [[name, *_cells(part)] for name, part in statement.members.items()]
-        lines += _aligned([header, *rows])
+        lines += table_lines([header, *rows], right=range(1, len(header)))
         lines.append("a member receives a positive payment, and pays a negative one")
     if statement.benefit is not None:  # how much better the common model is than the one this member trained alone
         both = f"{statement.together:.4f} together, {statement.alone:.4f} alone"
@@ -119,13 +119,3 @@ def _cells(part: "Part") -> list[str]:
         "-" if part.sent_bytes is None else f"{part.sent_bytes / 1e6:.3g} MB",
         "-" if part.processor_seconds is None else f"{part.processor_seconds:.3g} s",
     ]
-
-
-def _aligned(rows: list[list[str]]) -> list[str]:
-    """Return a table's lines, with the first column aligned to the left, and the others to the right."""
-    name_width, *widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for name, *figures in rows:
-        padded = [figure.rjust(width) for figure, width in zip(figures, widths, strict=True)]
-        lines.append("  ".join([name.ljust(name_width), *padded]))
-    return lines

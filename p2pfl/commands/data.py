@@ -6,7 +6,7 @@ the file, unless the member gives them with `--read` or in its `peer.toml`. For 
 once and *kept* in the member's folder.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,7 +15,7 @@ import typer
 from p2pfl.commands.common import CharterFile, ReadingConfig, say
 from p2pfl.commands.reading import READ_HINT, ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import counted
+from p2pfl.core.text import counted, table_lines
 
 if TYPE_CHECKING:
     from p2pfl.core.table_terms import TableTerms
@@ -32,7 +32,6 @@ data_app = typer.Typer(
 
 MAX_NAMES = 20
 """The most column names that a line lists."""
-MAX_CELL_WIDTH = 40
 
 TableFile = Annotated[
     Path, typer.Argument(metavar="FILE", help="The table: CSV, Excel, Parquet, SAS and others, or a .sql file.")
@@ -206,19 +205,10 @@ def _names(names: Iterable[str]) -> str:
     return ", ".join(map(repr, listed[:MAX_NAMES])) + more
 
 
-def _profile_lines(profiles: Sequence["ColumnProfile"]) -> Iterator[str]:
-    """Yield a table with a line for each column."""
-    from rich.cells import cell_len, set_cell_size
-
-    if not profiles:
-        return
-    rows = [("column", "type", "missing", "other", "the model learns from")]
-    rows += [(each.name, each.kind, _percent(each.missing), _percent(each.other), each.content) for each in profiles]
-    *padded_columns, _ = zip(*rows, strict=True)  # The last column is neither padded nor cut.
-    widths = [min(MAX_CELL_WIDTH, max(map(cell_len, cells))) for cells in padded_columns]
-    for *cells, content in rows:
-        padded = [set_cell_size(cell, width) for cell, width in zip(cells, widths, strict=True)]
-        yield "  ".join([*padded, content])
+def _profile_lines(profiles: Sequence["ColumnProfile"]) -> list[str]:
+    """Return a table with a line for each column."""
+    rows = [(each.name, each.kind, _percent(each.missing), _percent(each.other), each.content) for each in profiles]
+    return table_lines([("column", "type", "missing", "other", "the model learns from"), *rows]) if rows else []
 
 
 def _percent(share: float | None) -> str:

@@ -1,7 +1,8 @@
 """How sizes, durations and text from other sources are printed."""
 
 import shlex
-from collections.abc import Mapping
+import sys
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from decimal import ROUND_CEILING, Context
 from pathlib import Path
@@ -60,6 +61,25 @@ def printable(text: str) -> str:
     Use it for text that came from another peer or from a file that somebody sent.
     """
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
+
+
+def table_lines(rows: Sequence[Sequence[str]], *, right: Collection[int] = (), gap: int = 2) -> list[str]:
+    """Return a line for each row, with `gap` spaces between columns. Those at the places in `right` align right.
+
+    Cells are plain text, and are never wrapped or cut, whatever the terminal's width.
+    """
+    from rich.console import Console  # noqa: PLC0415 - `p2pfl --help` starts faster
+    from rich.table import Column, Table  # noqa: PLC0415
+    from rich.text import Text  # noqa: PLC0415
+
+    places = range(max(map(len, rows), default=0))
+    columns = (Column(justify="right" if place in right else "left", no_wrap=True) for place in places)
+    table = Table.grid(*columns, padding=(0, gap, 0, 0), collapse_padding=False)
+    for row in rows:
+        table.add_row(*(Text(printable(cell)) for cell in row))
+    # Without a height, rich takes 80 cells for the width of a dumb terminal.
+    lines = Console(width=sys.maxsize, height=1).render_lines(table, pad=False) if rows else []
+    return ["".join(segment.text for segment in line).rstrip() for line in lines]
 
 
 def quoted(path: Path | str) -> str:

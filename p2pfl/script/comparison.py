@@ -9,7 +9,7 @@ from p2pfl.core.gain import Gain, gain_of, modes_of
 from p2pfl.core.metrics import usual_mode
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.terms.shared import EXAMPLES
-from p2pfl.core.text import printable
+from p2pfl.core.text import printable, table_lines
 
 Curve = dict[int, dict[str, float]]
 """Metrics by name, after each number of rounds."""
@@ -125,12 +125,7 @@ def table_of(parts: Mapping[str, Comparison]) -> list[str]:
         for row in part.curves:
             cells = [part.cell(row, metric) for metric in metrics]
             rows.append([name, row, *cells, part.remarks.get(row, "")])
-    return _aligned(rows if any(parts) else [row[1:] for row in rows])
-
-
-def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return table_lines(rows if any(parts) else [row[1:] for row in rows], gap=3)
 
 
 def _finite(value: float) -> float | None:

@@ -15,10 +15,9 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import numpy as np
-from rich.cells import cell_len
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import datasets_text, printable
+from p2pfl.core.text import datasets_text, printable, table_lines
 from p2pfl.studies.boosting.xgboost_file import file_content
 from p2pfl.studies.plots import Plot, Series, draw
 
@@ -104,14 +103,8 @@ class Table:
 
     def lines(self) -> list[str]:
         """Return the table for a terminal."""
-        rows = [[*map(printable, self.columns)], *self.texts()]
-        widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
-        is_text_column = [all(isinstance(row[at], str) for row in self.rows) for at in range(len(widths))]
-        lines = [printable(self.title)]
-        for row in rows:
-            cells = [_padded(text, widths[at], align_left=is_text_column[at]) for at, text in enumerate(row)]
-            lines.append("  ".join(cells).rstrip())
-        return lines
+        numbers = [at for at in range(len(self.columns)) if not all(isinstance(row[at], str) for row in self.rows)]
+        return [printable(self.title), *table_lines([self.columns, *self.texts()], right=numbers)]
 
     def to_csv(self) -> str:
         """Return the table with all digits. An apostrophe goes before text that a spreadsheet would execute."""
@@ -292,11 +285,6 @@ def _table_of(values: Any) -> Table:
 def _plot_of(values: Any) -> Plot:
     series = [Series(**each) for each in values["series"]]
     return Plot(**values | {"series": series})
-
-
-def _padded(text: str, width: int, *, align_left: bool) -> str:
-    space = " " * (width - cell_len(text))
-    return text + space if align_left else space + text
 
 
 def _cell(value: Any) -> Cell:

@@ -10,7 +10,7 @@ import shlex
 from typing import Literal
 
 from p2pfl.core.settings import Settings
-from p2pfl.core.text import printable
+from p2pfl.core.text import printable, table_lines
 from p2pfl.vertical.evaluation.metrics import Metrics
 from p2pfl.vertical.terms import Action
 
@@ -120,11 +120,12 @@ class Report(Settings):
 
     def _value_lines(self, values: tuple[ColumnValue, ...]) -> list[str]:
         """Return a table of information values, and the options with which a model gets just the telling columns."""
-        member_width = max(len(name) for name in ("member", *(each.member for each in values)))
-        lines = [f"  {'member'.ljust(member_width)}   value  by chance  bins  column"]
-        for each in values:
-            figures = f"{_cell(each.value, '.3f'):>8}{_cell(each.chance, '.3f'):>11}{each.bins:>6}"
-            lines.append(f"  {each.member.ljust(member_width)}{figures}  {printable(each.column)}")
+        rows = [("  member", " value", "by chance", "bins", "column")]
+        rows += [
+            (f"  {each.member}", _cell(each.value, ".3f"), _cell(each.chance, ".3f"), str(each.bins), each.column)
+            for each in values
+        ]
+        lines = table_lines(rows, right=(1, 2, 3))
         picks = [f"{partner}:{','.join(columns)}" for partner, columns in self.telling_columns().items()]
         if picks:
             options = " ".join(f"--partner-columns {shlex.quote(pick)}" for pick in picks)
@@ -146,15 +147,12 @@ class Report(Settings):
 
     def _table(self, models: dict[str, Metrics]) -> list[str]:
         """Return a table with a column for each model, and a line for each metric."""
-        width = max(_NAME_WIDTH, *map(len, models)) + 2
-        lines = [
-            f"{self.model}, on {self.held_out:,} held-out people:",
-            " " * _NAME_WIDTH + "".join(name.rjust(width) for name in models),
-        ]
+        width = max(_NAME_WIDTH, *map(len, models))  # All columns are equally wide.
+        rows = [[" " * _NAME_WIDTH, *(name.rjust(width) for name in models)]]
         for metric in next(iter(models.values())):
-            cells = "".join(_cell(metrics[metric], ".4f").rjust(width) for metrics in models.values())
-            lines.append(f"  {_NAMES[metric]}".ljust(_NAME_WIDTH) + cells)
-        return lines
+            rows.append([f"  {_NAMES[metric]}", *(_cell(metrics[metric], ".4f") for metrics in models.values())])
+        title = f"{self.model}, on {self.held_out:,} held-out people:"
+        return [title, *table_lines(rows, right=range(1, len(models) + 1))]
 
 
 def _cell(value: float | None, form: str) -> str:

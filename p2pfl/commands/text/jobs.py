@@ -15,7 +15,7 @@ from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
-from p2pfl.core.text import datasets_text, quoted, time_text
+from p2pfl.core.text import datasets_text, quoted, table_lines, time_text
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
@@ -131,8 +131,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
         kind = kind_text(consortium, view)
         rows.append((view.id[:SHORT], kind, view.state.value, view.proposer, title, _line_status(consortium, view)))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
+    lines = table_lines(rows) if views else ["no jobs yet"]
     if not_shown := len(file.ledger.proposals()) - len(views):
         lines.append(f"and {not_shown} earlier jobs; --all lists them")
     lines += [f"job {view.id[:SHORT]}: {transfer}" for view in views for transfer in view.transfers]
@@ -225,12 +224,13 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
     lines.append(f"state: {view.state}; {status}" if status else f"state: {view.state}")
     lines += [f"transfer: {transfer}" for transfer in view.transfers]
     receiving = view.receiving(job.consortium.name)
-    width = max(map(len, view.invited))
+    stages = []
     contacts = job.consortium.contacts
     for name in view.invited:
         contact = f"; contact: {in_quotes(contacts[name])}" if name in contacts else ""
         stage = "is still receiving its files" if name in receiving else _member_stage(view, name)
-        lines.append(f"  {name:{width}}  {stage}{contact}")
+        stages.append((f"  {name}", f"{stage}{contact}"))
+    lines += table_lines(stages)
     lines += view.upgrade_notes
     if silent := view.silent(job.consortium.name):
         lines.append(

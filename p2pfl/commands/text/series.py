@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.core.terms.series import parameters_text
+from p2pfl.core.text import table_lines
 from p2pfl.node.consortium.series import SeriesRow, metric_columns
 
 
@@ -13,5 +14,4 @@ def series_table(rows: Sequence[SeriesRow]) -> list[str]:
         ["STATE", *(row.state.value for row in rows)],
         *([f"{name}, {whose}", *cells] for (name, whose), cells in metric_columns(rows).items()),
     ]
-    widths = [max(map(len, column)) for column in columns]
-    return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in zip(*columns, strict=True)]
+    return table_lines(list(zip(*columns, strict=True)))

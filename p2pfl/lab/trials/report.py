@@ -5,7 +5,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import printable, size_text
+from p2pfl.core.text import printable, size_text, table_lines
 from p2pfl.lab.trials.comparison import Estimate, Target, TrialComparison
 from p2pfl.node.disk.store import write_atomic
 
@@ -44,9 +44,7 @@ def comparison_lines(comparison: TrialComparison) -> list[str]:
         notes.append("Where transfers take most of the time, a job gets 16 bits with --set averaging.bits=16.")
     else:
         del columns["in 16 bits"]
-    widths = [max(map(len, (title, *cells))) for title, cells in columns.items()]
-    rows = [list(columns), *zip(*columns.values(), strict=True)]
-    table = ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    table = table_lines([list(columns), *zip(*columns.values(), strict=True)], gap=3)
     warnings = [f"warning: {warning}" for warning in comparison.warnings]
     return [_title(comparison.target), "", *table, "", *notes, *warnings]
 

@@ -10,7 +10,7 @@ from typing import Literal
 from pydantic import TypeAdapter, ValidationError
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import counted
+from p2pfl.core.text import counted, table_lines
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, sha256_of, write_atomic
 
@@ -172,9 +172,9 @@ class Comparison:
         gains = [
             (f"{gain.model} over {gain.over}", str(gain.score or "-"), str(gain.loss or "-")) for gain in self.gains
         ]
-        lines = [f"on {counted(self.rows, 'held-out row')}; only you see this:", *_aligned(table)]
+        lines = [f"on {counted(self.rows, 'held-out row')}; only you see this:", *_indented(table)]
         if any(gain.score or gain.loss for gain in self.gains):
-            lines += _aligned([("gain (95% interval)", self.metric, f"{self.loss} saved"), *gains])
+            lines += _indented([("gain (95% interval)", self.metric, f"{self.loss} saved"), *gains])
         if self.is_sample:
             lines.append(f"the local models were fitted to a sample of {self.fitted_rows:,} rows")
         return [*lines, *(f"warning: {warning}" for warning in self.warnings), self.sentence]
@@ -190,9 +190,8 @@ def _figure(value: float | None, form: str) -> str:
     return "-" if value is None else format(value, form)
 
 
-def _aligned(rows: list[tuple[str, str, str]]) -> list[str]:
-    first, second = (max(len(row[column]) for row in rows) for column in (0, 1))
-    return [f"  {name:{first}}  {score:{second}}  {loss}" for name, score, loss in rows]
+def _indented(rows: list[tuple[str, str, str]]) -> list[str]:
+    return [f"  {line}" for line in table_lines(rows)]
 
 
 @dataclass(frozen=True)

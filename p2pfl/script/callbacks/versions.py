@@ -1,13 +1,12 @@
 """Refuses a library's release that is older than the tested ones. With those, a restart could lose the best model."""
 
-import re
+from packaging.version import Version
 
 from p2pfl.core.errors import InvalidConfig
 
 
 def verify_version(package: str, version: str, oldest: str) -> None:
-    present, least = ([int(each) for each in re.findall(r"\d+", text)[:2]] for text in (version, oldest))
-    if present < least:
+    if Version(Version(version).base_version) < Version(oldest):  # A release candidate counts as its release.
         raise InvalidConfig(
             f"p2pfl's callback needs {package} {oldest} or later, not {version}; run pip install '{package}>={oldest}'"
         )
