@@ -68,7 +68,6 @@ def protections(charter: Charter) -> dict[str, bool]:
         "averaging.masks": averaging.masks == "on",
         "averaging.colluders": averaging.colluders > 0,
         "averaging.audit": averaging.audit == "full",
-        "averaging.protection": averaging.protection == 4,
         "averaging.topology": not averaging.is_graph,
         "training.clip_norm": clip_norm < SMALL_MODEL_NORM if clip_norm else averaging.bounds != "agreed",
     }
