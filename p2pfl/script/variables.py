@@ -7,6 +7,7 @@ import inspect
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from traceback import walk_stack
 from types import FrameType
@@ -80,7 +81,9 @@ def is_a(value: Any, module: str, name: str) -> bool:
 
 def attributes_of(value: Any) -> Mapping[str, Any]:
     """Return an object's own attributes, without those of its class."""
-    return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+    with suppress(AttributeError):
+        return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+    return {}
 
 
 def _variables_of(frame: FrameType) -> dict[str, Any]:

@@ -6,6 +6,8 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from sklearn.compose import make_column_transformer
+from sklearn.preprocessing import OrdinalEncoder
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset
 
@@ -138,6 +140,11 @@ def test_what_went_into_a_union_or_came_from_it_is_not_compared(monkeypatch):
     assert digests_of(classifier(), pooled=[union], **variables) == {}
     monkeypatch.setattr(joined, "fitted_for", lambda _: [union])
     assert join_with(classifier(), digests_of(classifier(), raw=Folders(CLASSES)), variables) == []
+
+
+def test_the_categories_of_a_pooled_encoder_are_not_compared():
+    encoder = make_column_transformer((OrdinalEncoder(), ["code"])).fit(pd.DataFrame({"code": WORDS}))
+    assert digests_of(text_model(), pooled=[encoder], rows=numbered(WORDS)) == {}
 
 
 def test_a_dataset_that_is_relabeled_to_a_written_list_is_compared_by_that():

@@ -176,7 +176,7 @@ def _with_tried_updates(
     hints = validate(HintTerms, {"updates": updates}, "the job: hints")
     changed = _changes_since(trial, tried, values)
     wanted = [hints.update_for(each) for each in combinations(values.get("parameters", {}))]
-    if changed or None in wanted:
+    if "privacy" not in changed and (changed or None in wanted):  # No trial could give a job with DP a length.
         tell(
             f"the length of the trial's updates is left out where {(changed or ['--param'])[0]} differs, so nothing "
             "stops a member's far longer update; for that, run a trial with the job's settings"

@@ -16,7 +16,7 @@ from typing import Any, Literal
 from p2pfl.core.terms.hints import MAX_VARIABLES, VARIABLE
 from p2pfl.script.hints.columns import gives_inputs, is_frame, selects_inputs
 from p2pfl.script.hints.sizes import FEWEST_ROWS, SPARE_ROWS, Layer, Sizes, shares_word, table_for
-from p2pfl.script.variables import Held, attributes_of, is_a
+from p2pfl.script.variables import Held, attributes_of, is_a, walk
 
 Kind = Literal["dataset", "classes", "rows", "columns"]
 Numbers = dict[str | int, int]
@@ -68,13 +68,13 @@ def digests_for_job(found: Sequence[Names]) -> dict[str, str]:
 class _Search:
     def __init__(self, held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], wanted: Collection[str]) -> None:
         self._held = held
-        self._sizes = sizes
         self._wanted = wanted
-        lists = [list(each) for each in pooled if isinstance(each, list | tuple)]
+        self._pooled = _pooled_values(pooled)
         encoders = [each for each in pooled if hasattr(each, "classes_")]
-        self._pooled = [set(each) for each in (*lists, *(each.classes_.tolist() for each in encoders))]
         # Any other transformer has checked the columns against the job's list.
-        has_columns = sizes.first.size > 1 and len(pooled) == len(lists) + len(encoders)
+        has_fitted_inputs = len(pooled) > len(encoders) + sum(isinstance(each, list | tuple) for each in pooled)
+        self._sizes = sizes._replace(first=Layer("", 0)) if has_fitted_inputs else sizes
+        has_columns = self._sizes.first.size > 1
         self._frames = {id(each.value): each.value for each in held if has_columns and is_frame(each.value)}
         self._datasets = {each.path: classes for each in held if (classes := _classes_of(each.value))}
         # What has been relabeled, or has given its classes for that, keeps this site's own.
@@ -145,6 +145,15 @@ class _Search:
 
     def _head(self, count: int) -> Layer:
         return min(self._sizes.heads, key=lambda head: head.size != count, default=Layer("", 0))
+
+
+def _pooled_values(pooled: Sequence[Any]) -> list[set[Any]]:
+    """Return the values of each union, and the classes and categories of each encoder."""
+    lists = [each for each in pooled if isinstance(each, list | tuple)]
+    for part in walk([{"pooled": list(pooled)}]):
+        fitted = attributes_of(part.value)
+        lists += [fitted.get("classes_"), *fitted.get("categories_", ())]
+    return [set(each) for each in lists if each is not None]
 
 
 def _are_files(numbers: Numbers) -> bool:

@@ -1,5 +1,6 @@
 """Notices a script that prepares its inputs or labels by itself, so that they may differ between members."""
 
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -43,6 +44,8 @@ _OF_NO_VALUES = ("feature_names_in_", "n_samples_seen_", "n_bins_", "references_
 
 def own_transformer(held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], same: Any) -> Mistake | None:
     """Return the mistake if the script holds a transformer with fitted values that are not `pooled` or in `same`."""
+    if "sklearn" not in sys.modules:
+        return None
     own = [(each, OWN_TRANSFORMER) for each in held if _depends_on_rows(each.value)]
     own += [(each, OWN_FEATURES) for each in held if _chooses_features(each.value, sizes.first.size)]
     if not own:

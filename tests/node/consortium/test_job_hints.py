@@ -1,5 +1,7 @@
 """A trial's hints go into its job and that job's successors, as far as they hold, and never under DP."""
 
+import re
+
 import pytest
 
 from p2pfl.core.charter import Charter, ConsortiumCharter
@@ -7,6 +9,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import settings_from, validate
 from p2pfl.core.terms.hints import HintTerms, TrialUpdate
 from p2pfl.node.disk.trial_files import write_hints
+from p2pfl.node.jobs.training.job_hints import hint_facts
+from p2pfl.web.language import reword
 from tests.living import make_consortium
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.proposing import propose
@@ -40,6 +44,8 @@ def test_the_proposer_and_the_approvers_read_what_the_hints_show(banks, trial):
     assert charter.hints == BOTH
     assert "digests of train.classes, against which all whom you invite can test guesses" in told
     assert "train.classes, so the proposer, and whoever guesses these, learns whether" in job.summary().others_learn
+    for fact in hint_facts(charter):
+        assert not re.search("[a-z]+ [a-z]+", reword("zh", fact.text).replace("p2pfl run", ""))
 
 
 @pytest.mark.parametrize(
