@@ -282,6 +282,7 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
 def _environment_of_member(script: "Script", config: Path, job: str | None) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
+    from p2pfl.script.launch.job_run import seed_variable
     from p2pfl.script.links.job_choice import waiting_job
     from p2pfl.script.links.opening import FOLDER, JOB
 
@@ -289,7 +290,7 @@ def _environment_of_member(script: "Script", config: Path, job: str | None) -> d
     job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
     training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
     typer.echo(f"running {quoted(script)} as {consortium.name}, for {training}", err=True)
-    return {FOLDER: str(config.absolute()), JOB: job_id or ""}
+    return {FOLDER: str(config.absolute()), JOB: job_id or ""} | seed_variable(consortium, job_id)
 
 
 def _environment_alone(
@@ -298,6 +299,7 @@ def _environment_alone(
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.disk.new_folder import empty_folder
+    from p2pfl.script.launch.job_run import seed_variable
     from p2pfl.script.links.alone.plan import plan_for
     from p2pfl.script.links.job_choice import job_to_try
     from p2pfl.script.links.opening import FOLDER, JOB
@@ -305,10 +307,11 @@ def _environment_alone(
     consortium = Consortium(config)
     job_id = job_to_try(config) if job is None else arrived_job(consortium, job).id
     plan = plan_for(consortium, job_id, rounds)
+    seed = seed_variable(consortium, job_id, stores=False)  # `--alone` only reads the member's folder.
     folder = empty_folder(wanted, Path("runs", f"{consortium.name}-alone"))
     training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
     typer.echo(f"running {quoted(script)} as {consortium.name} alone, with the settings of {training}", err=True)
-    return {FOLDER: str(config.absolute()), JOB: job_id or ""} | plan.save(folder)
+    return {FOLDER: str(config.absolute()), JOB: job_id or ""} | plan.save(folder) | seed
 
 
 def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, environment: dict[str, str]) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import TracebackType
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.script.member_seed import seed_script
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.trial.exiting import exit_without_teardown, skip_needless_collection
 from p2pfl.script.trial.import_watch import ImportWatch, leading_imports
@@ -53,6 +54,7 @@ def _main() -> None:
     if role is not None:
         _prepare_copy(role, folder, Path(script) if is_file else None)
     else:
+        seed_script()
         sys.path.insert(0, folder)
         if launcher := os.environ.pop(LAUNCHER, None):
             threading.Thread(target=_end_with, args=(int(launcher),), daemon=True).start()
@@ -74,12 +76,12 @@ def _prepare_copy(role: Role, folder: str, file: Path | None) -> None:
     """Make this process a trial's copy. In the fork server, this returns once in each fork."""
     from p2pfl.script.mistakes.written_files import report_to_launcher  # noqa: PLC0415 - only trials need it
     from p2pfl.script.trial.fork_server import ForkServer  # noqa: PLC0415 - imports numpy
-    from p2pfl.script.trial.seeding import SeedsTorch, seed_generators  # noqa: PLC0415
+    from p2pfl.script.trial.seeding import seed_generators, seeding_torch  # noqa: PLC0415
 
     atexit.register(skip_needless_collection)  # first, so that it runs last
     # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
     seed_generators(role.seed)
-    sys.meta_path.insert(0, SeedsTorch(role.seed, hides_draws=role.is_private))
+    sys.meta_path.insert(0, seeding_torch(role.seed, hides_draws=role.is_private))
     sys.path.insert(0, folder)
     if descriptor := os.environ.pop(FORK_SERVER, None):
         server = ForkServer(int(descriptor), role)

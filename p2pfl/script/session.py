@@ -36,6 +36,7 @@ from p2pfl.script.links.base_hashes import verify_base
 from p2pfl.script.links.peer_link import KeepsNotes, Link, Resumable
 from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
+from p2pfl.script.member_seed import refresh_generators
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.loss_buffers import LossBuffers, unchanged
@@ -180,6 +181,7 @@ class Session:
     def start(self) -> None:
         """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
         self.verify_is_private()
+        refresh_generators()
         self.has_started = True
         self._loss_buffers.begin()
         self._rounds.close()

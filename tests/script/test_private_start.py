@@ -12,6 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.charter.noise_terms import SCRIPT_STEPS, with_epsilon
 from p2pfl.node.consortium.like_trial import settings_like
+from p2pfl.script import after_import
 from p2pfl.script.trial import seeding
 
 
@@ -29,10 +30,10 @@ def test_a_trial_s_initial_weights_do_not_show_the_number_of_rows(monkeypatch, o
 
     def weights(rows, hides_draws=True):
         spec = SimpleNamespace(loader=SimpleNamespace(exec_module=lambda _: None))
-        monkeypatch.setattr(seeding, "find_spec", lambda _: spec)
+        monkeypatch.setattr(after_import, "find_spec", lambda _: spec)
         monkeypatch.setattr(nn.modules.module, "_global_parameter_registration_hooks", OrderedDict())
         monkeypatch.setattr(nn.Module, "__init__", initialize)
-        seeding.SeedsTorch(0, hides_draws=hides_draws).find_spec("torch").loader.exec_module(torch)
+        seeding.seeding_torch(0, hides_draws=hides_draws).find_spec("torch").loader.exec_module(torch)
         if own_seed:
             torch.manual_seed(own_seed)
         if has_base:

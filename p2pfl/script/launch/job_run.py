@@ -7,16 +7,21 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.ledger import Approve
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
-from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
+from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
 from p2pfl.script.launch.child_process import CannotStart, call
 from p2pfl.script.links.opening import FOLDER, JOB
+from p2pfl.script.member_seed import SEED
 from p2pfl.script.role import OUTPUT, SERIES_OUTPUT
 from p2pfl.script.runner import ERROR_FILE, LAUNCHER, Script, command_for, with_hash_seed
 
@@ -51,6 +56,17 @@ def output_of(job: JobHandle) -> Path:
         output.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=output).close()
     return output
+
+
+def seed_variable(consortium: Consortium, job: str | None, *, stores: bool = True) -> dict[str, str]:
+    """Return the environment variable with the seed for a job's dataset; with None, for the charter's own training."""
+    dataset = DEFAULT_DATASET
+    if job is not None:
+        entries = consortium.file.find(job)
+        approval = entries.first(Approve, consortium.file.me)
+        with suppress(InvalidConfig):  # `--alone` also runs before the member has chosen among its datasets.
+            dataset = dataset_for(consortium.file, entries) if approval is None else approval.dataset
+    return {SEED: seed_for(consortium.file.home, dataset, stores=stores)}
 
 
 def verify_outputs() -> None:
@@ -109,7 +125,7 @@ def run_job(
         ) from failure
     with folder as temporary:
         error = Path(temporary, "error")
-        environment |= {ERROR_FILE: str(error), LAUNCHER: str(os.getpid())}
+        environment |= {ERROR_FILE: str(error), LAUNCHER: str(os.getpid())} | seed_variable(job.consortium, job.id)
         code = call(command_for(script, words), with_hash_seed(os.environ | environment), must_stop)
         return Exit(code, error.read_text("utf-8") if error.exists() else "")
 

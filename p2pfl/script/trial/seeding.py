@@ -1,14 +1,14 @@
-"""Seeds the global random generators of a trial's copies. Real members are never seeded."""
+"""Seeds the global random generators of a trial's copies. For real members, see `member_seed.py`."""
 
 import random
 import sys
 from functools import wraps
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
 from types import ModuleType
 
 import numpy as np
 import rich.style  # noqa: F401 - many libraries import it, and it then draws a number, which must precede the seeding
+
+from p2pfl.script.after_import import AfterImport
 
 
 def seed_generators(seed: int) -> None:
@@ -19,38 +19,15 @@ def seed_generators(seed: int) -> None:
         sys.modules["torch"].manual_seed(seed)
 
 
-class SeedsTorch:
-    """An entry of `sys.meta_path` that seeds torch when the script imports it.
+def seeding_torch(seed: int, *, hides_draws: bool = False) -> AfterImport:
+    """Return an entry of `sys.meta_path` that seeds torch when the script imports it."""
 
-    Importing it sooner would bypass the environment variables that a script sets first, and burden other frameworks.
-    """
+    def seed_torch(torch: ModuleType) -> None:
+        torch.manual_seed(seed)
+        if hides_draws:
+            _reseed_for_each_layer(torch)
 
-    def __init__(self, seed: int, *, hides_draws: bool = False) -> None:
-        self._seed = seed
-        self._hides_draws = hides_draws
-        self._is_searching = False
-
-    def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
-        """Return torch's own spec, with a loader that also seeds; None for other modules."""
-        if name != "torch" or self._is_searching:
-            return None
-        self._is_searching = True
-        try:
-            spec = find_spec(name)
-        finally:
-            self._is_searching = False
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_seed(module: ModuleType) -> None:
-            execute(module)
-            module.manual_seed(self._seed)
-            if self._hides_draws:
-                _reseed_for_each_layer(module)
-
-        vars(spec.loader)["exec_module"] = execute_and_seed
-        return spec
+    return AfterImport("torch", seed_torch)
 
 
 def _reseed_for_each_layer(torch: ModuleType) -> None:
