@@ -80,7 +80,8 @@ def join(
             one model, in which a wholly frozen module, such as an EMA, is averaged too. There, an EMA may also be a
             plain object or a dict of tensors.
         keep: what must survive a restart: optimizers, schedules, other objects with `state_dict`, `Generator`s, and
-            dicts of numbers. Without torch: optimizers of Keras and Flax, and dicts or lists of arrays.
+            dicts of numbers. The optimizers and schedulers of a torch model are kept unasked, if they exist by now.
+            Without torch: optimizers of Keras and Flax, and dicts or lists of arrays.
         evaluate: returns the metrics of a model by name, as numbers or torchmetrics objects, which are then reset.
             If the job shares them, numbers need `examples`, the size of the validation set; see `Joined.metrics`.
             `training.patience` without `training.monitor` needs `loss`, whose mean over the members all of them learn.

@@ -125,19 +125,15 @@ class MistakeWatch:
         # A trial measures what own statistics gain, and needs no guess.
         self._far = FarStatistics() if is_first_rank and own_role() is None else None
         self._jumps = None
-        self._keep = None
         self._copies = None
         self._outside = None
         if is_first_rank and is_torch_model(weights.model):
-            from p2pfl.script.mistakes.incomplete_keep import KeepWatch  # noqa: PLC0415 - imports torch
             from p2pfl.script.mistakes.jump_watch import JumpWatch  # noqa: PLC0415 - imports torch
             from p2pfl.script.mistakes.kept_copy import CopyWatch  # noqa: PLC0415 - imports torch
             from p2pfl.script.mistakes.outside_model import OutsideWatch  # noqa: PLC0415 - imports torch
 
             of_torch = cast("TorchWeights", weights)
             self._jumps = JumpWatch(of_torch.tensors, weights.keep, of_torch.pulling_optimizer)
-            self._keep = KeepWatch(weights.model, weights.keep)
-            of_torch.on_stored = self._keep.note_stored
             self._outside = OutsideWatch(weights.model, weights.keep)
             self._copies = CopyWatch(weights.model, weights.keep, is_private=terms.charter.is_private_script)
             if mistake := self._copies.at_join():
@@ -233,8 +229,7 @@ class MistakeWatch:
     def round(self, round: int) -> Iterator[None]:
         """Watch a round's training."""
         with ExitStack() as watches:
-            if self._keep is not None and self._jumps is not None and self._outside is not None:
-                watches.enter_context(self._keep.round())
+            if self._jumps is not None and self._outside is not None:
                 watches.enter_context(self._jumps.round(round))
                 watches.enter_context(self._outside.round(self._report, has_trainer=self._has_trainer))
             with self._weights.watch_round(round):
@@ -260,12 +255,13 @@ class MistakeWatch:
         if self.end_check is not None:
             self.end_check.note_step()
 
-    def note_order(self, loader: Iterable[Any], earlier: int | None) -> int:
-        """Return a checksum of an epoch's order of rows, and warn if it was another before a restart."""
+    def note_order(self, loader: Iterable[Any], earlier: int | None, *, is_only_pass: bool) -> int:
+        """Return a checksum of an epoch's order of rows, and tell if it was another before a restart."""
         order = order_of(loader)
         # To put a list back into its order could part it from another one, such as that of its labels.
         if earlier not in (None, order):
-            warn(OTHER_ORDER)
+            tell = stop if is_only_pass else warn  # Later passes make up for the rows that this one skips.
+            tell(OTHER_ORDER)
         return order
 
     def begin_part(self, skipping: object | None, *, has_short_step: bool) -> None:

@@ -6,7 +6,7 @@ returns, so that the user's code trains. Messages have tensors by name, never by
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, cast
 
 import numpy as np
 
@@ -49,13 +49,22 @@ from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.role import is_rehearsal
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
-from p2pfl.script.stops import allowed_kinds, begin_anew, raise_failure, reject_result, standing, verify_not_stopped
+from p2pfl.script.stops import (
+    allowed_kinds,
+    begin_anew,
+    raise_failure,
+    reject_result,
+    standing,
+    stop,
+    verify_not_stopped,
+)
 from p2pfl.script.warning import Mistake, show, warn
 from p2pfl.script.window import IGNORES_WINDOW, Ranks, Window
 
 if TYPE_CHECKING:
     from p2pfl.script.optimizers.moments import ScriptMoments
     from p2pfl.script.privacy.steps import PrivateRounds
+    from p2pfl.script.torch_weights import TorchWeights
 
 
 class Session:
@@ -182,6 +191,10 @@ class Session:
         """Let `next_round` connect anew, and send no update. The peer then repeats an unfinished round."""
         self.verify_is_private()
         refresh_generators()
+        if not self.has_started and is_torch_model(self.weights.model):
+            unlisted = cast("TorchWeights", self.weights).keep_unlisted()
+            if self.private is not None:
+                self.private.guard.admit(unlisted)
         self.has_started = True
         self._loss_buffers.begin()
         self._rounds.close()
@@ -397,6 +410,8 @@ class Session:
         """After a restart, give the objects in `keep` their stored states."""
         if request.kept:
             stored = self.weights.restore(bytes(request.kept))
+            if is_torch_model(self.weights.model) and (lost := cast("TorchWeights", self.weights).lost):
+                stop(lost)
             self.position.load_state_dict(stored)
             self.outer_step.restore(stored)
             self._loss_buffers.restore(stored)

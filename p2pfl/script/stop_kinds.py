@@ -35,6 +35,7 @@ ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "optimizer-in-train-mode",
     "optimizer-takes-back",
     "other-names",
+    "other-order",
     "place-lost",
     "rare-category",
     "saves-local",

@@ -2,8 +2,9 @@
 
 import json
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,8 @@ from p2pfl.script.model.modules import Modules, parts_of, plain_averages_in
 from p2pfl.script.model.quantization import size_observers, watching_ranges
 from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
 from p2pfl.script.optimizers.held_weights import HeldWeights, from_distances, set_train_mode, train_mode_of
-from p2pfl.script.optimizers.kept_format import FORMAT, in_current_format
-from p2pfl.script.optimizers.kept_places import Label, places_in_keep
+from p2pfl.script.optimizers.kept_format import FORMAT, OF_EACH_OBJECT, in_current_format
+from p2pfl.script.optimizers.kept_places import Label, places_in_keep, places_of_unlisted
 from p2pfl.script.optimizers.schedules import is_loader
 from p2pfl.script.optimizers.state import (
     correct_rates,
@@ -41,6 +42,8 @@ from p2pfl.script.optimizers.state import (
     storable,
     warn_of_lost_accountant,
 )
+from p2pfl.script.optimizers.unlisted import MADE_LATE, NOT_STORED, LateWatch, unlisted
+from p2pfl.script.warning import Mistake, some, warn
 
 OF_RANKS = "ranks"
 """If the ranks' kept states differ, `links/ranks/link.py` stores them as a list under this key."""
@@ -53,7 +56,8 @@ class TorchWeights:
 
     Attributes:
         is_first_rank: False in the other ranks, which take part in each read but get no tensors.
-        on_stored: gets the states of the objects in `keep` whenever they are stored.
+        keep: the script's objects, and from `keep_unlisted` on also the optimizers and schedulers that it has left out.
+        lost: after `restore`, what that could not restore, if anything matters.
         private_loss: the loss of `federation.private`, whose state `evaluate=` must not change either.
 
     Raises:
@@ -84,14 +88,18 @@ class TorchWeights:
         self.model = model
         self.is_first_rank = True
         self.private_loss: Any = None
-        self.keep = keep
+        self.keep = list(keep)
+        self._listed = len(keep)
+        self._late: list[Any] = []
+        self._late_watch: LateWatch | None = None
+        self._unstored: list[str] = []
+        self.lost: Mistake | None = None
         self._rates = [first_rates(each) for each in keep]
         self._storables = [storable(each, model) for each in keep]
         for kind, each in zip(self._kinds(), self._storables, strict=True):
             _verify_storable(kind, each)
-        self._held = HeldWeights(model, keep)
+        self._held = HeldWeights(model, self.keep)
         self.changed_after_step: set[str] = set()
-        self.on_stored: Callable[[Sequence[Any]], None] = lambda _: None
         self._shapes: dict[str, tuple[int, ...]] = {}
         self._has_begun = False
 
@@ -173,6 +181,44 @@ class TorchWeights:
         ranges = watching_ranges(self.model) if self.is_first_rank and not round else nullcontext()
         with ranges, self._held.round(warns=self.is_first_rank):
             yield
+        if self._late_watch is not None and (late := self._late_watch.lasting()):
+            self._late += late
+            self._add_to_keep(late)
+            self._warn(MADE_LATE.format(names=some([type(each).__name__ for each in late])))
+
+    def keep_unlisted(self) -> list[Any]:
+        """Add the model's other optimizers and schedulers to `keep`, and return them. It precedes `restore`."""
+        self._late_watch = LateWatch(self.model, self.keep)
+        self._add_to_keep(unlisted(self.model, self.keep))
+        return self.keep[self._listed :]
+
+    def _add_to_keep(self, objects: Sequence[Any]) -> None:
+        for each in objects:
+            try:
+                self._storables.append(storable(each, self.model))
+            except InvalidConfig:
+                self._give_up(each)
+            else:
+                self.keep.append(each)
+                is_late = any(each is late for late in self._late)  # Its rates may have decayed since it was made.
+                self._rates.append([] if is_late else first_rates(each))
+
+    def _drop_unstorable(self) -> bool:
+        """Take out of `keep` what the script has not listed, and cannot be stored. Return whether there was any."""
+        places = [place for place in range(self._listed, len(self.keep)) if not _can_store(self._storables[place])]
+        for place in reversed(places):
+            self._give_up(self.keep[place])
+            del self.keep[place], self._storables[place], self._rates[place]
+        return bool(places)
+
+    def _give_up(self, unstorable: Any) -> None:
+        self._late_watch = None  # It would find that object again.
+        self._unstored.append(type(unstorable).__name__)
+        self._warn(NOT_STORED.format(names=self._unstored[-1]))
+
+    def _warn(self, mistake: Mistake) -> None:
+        if self.is_first_rank:
+            warn(mistake)
 
     def tensors(self) -> Mapping[str, Tensor]:
         """Return the model's own tensors by key."""
@@ -207,12 +253,19 @@ class TorchWeights:
 
     def kept_state(self, progress: Mapping[str, Any] | None = None) -> Parts:
         """Return the classes and states of the objects in `keep`, and the counters of plain moving averages."""
+        try:
+            return self._encoded(progress)
+        except Exception:
+            if not self._drop_unstorable():
+                raise
+        return self._encoded(progress)
+
+    def _encoded(self, progress: Mapping[str, Any] | None) -> Parts:
         counters = {name: average.counters() for name, average in plain_averages_in(self.model).items()}
-        if not self.keep and not progress and not counters:
+        if not (self.keep or progress or counters or self._unstored):
             return []
         model_state = self._state()
         states = shards.with_plain_shards(self._held.as_distances(list(map(state_of, self._storables)), model_state))
-        self.on_stored(states)
         kept = {
             "format": FORMAT,
             "kinds": self._kinds(),
@@ -221,6 +274,9 @@ class TorchWeights:
             "rates": self._rates,
             "names": [names_in(each, model_state) for each in self.keep],
             "modes": list(map(train_mode_of, self.keep)),
+            "late": [any(each is late for late in self._late) for each in self.keep],
+            "listed": self._listed,
+            "unstored": self._unstored,
             "dtypes": self._dtypes(),
             "held": sorted(self._held.names),
             "counters": counters,
@@ -237,8 +293,7 @@ class TorchWeights:
         for name, average in plain_averages_in(self.model).items():
             average.restore_counters(kept["counters"].get(name, {}))
         model_state = self._state()
-        present = [Label(type(each).__name__, names_in(each, model_state)) for each in self.keep]
-        places = places_in_keep(list(map(Label, kept["kinds"], kept["names"])), present)
+        kept, places = self._placed(kept, model_state)
         restored = [self.keep[place] for place in places]
         warn_of_lost_accountant(self.keep, restored)
         for each, groups in zip(restored, kept["groups"], strict=True):
@@ -262,6 +317,27 @@ class TorchWeights:
                 restore_dtypes(self._storables[place], state)
         correct_rates(restored, kept["rates"])
         return dict(kept["progress"])
+
+    def _placed(self, kept: dict[str, Any], model_state: Mapping[str, Tensor]) -> tuple[dict[str, Any], list[int]]:
+        """Return a stored state without the unlisted objects that are gone, and the others' places. Set `lost`."""
+        present = [Label(type(each).__name__, names_in(each, model_state)) for each in self.keep]
+        stored = list(map(Label, kept["kinds"], kept["names"]))
+        of_listed = places_in_keep(stored[: kept["listed"]], present)
+        places = [*of_listed, *places_of_unlisted(stored[kept["listed"] :], present, taken=of_listed)]
+        # One that was there from the start is gone only if the script has been changed.
+        missed = [
+            kind
+            for kind, is_late, at in zip(kept["kinds"], kept["late"], places, strict=True)
+            if is_late and at is None
+        ]
+        self.lost = None
+        if not self._has_begun and (missed or kept["unstored"]):
+            self.lost = (
+                MADE_LATE.format(names=some(missed)) if missed else NOT_STORED.format(names=some(kept["unstored"]))
+            )
+        are_here = [place is not None for place in places]
+        left = {key: list(compress(kept[key], are_here)) for key in OF_EACH_OBJECT}
+        return kept | left, [place for place in places if place is not None]
 
     def _dtypes(self) -> list[str]:
         return sorted({str(each.dtype) for each in self.model.parameters()})
@@ -331,6 +407,14 @@ def _verify_storable(kind: str, kept: Any) -> None:
         raise
     except Exception:  # noqa: BLE001 - a lazy module, for example, has a state only after its first step
         return
+
+
+def _can_store(kept: Any) -> bool:
+    try:
+        encode_in_parts(shards.with_plain_shards(state_of(kept)), "its state")
+    except Exception:  # noqa: BLE001 - the script's code, which it has never asked p2pfl to call
+        return False
+    return True
 
 
 def _mark_of(tensor: Tensor) -> Mark:

@@ -120,14 +120,21 @@ def test_the_kernel_under_lora_is_frozen_and_statistics_are_not():
 @pytest.mark.parametrize(
     "options", [{"momentum": 0.9}, {"learning_rate": keras.optimizers.schedules.CosineDecay(0.01, 99)}]
 )
-def test_an_optimizer_outside_keep_is_named_unless_it_is_made_anew(options, is_new, recwarn):
+def test_an_optimizer_from_after_join_is_named_unless_it_is_made_anew(options, is_new, recwarn):
     model, peer = line(keras.optimizers.SGD(**options))
     with peer.as_peer():
-        for _ in p2pfl.join("bank", model):
-            if is_new:
+        for round in p2pfl.join("bank", model):
+            if is_new or not round:
                 model.compile(keras.optimizers.SGD(**options), "mse")
             model.fit(np.ones((2, *model.input_shape[1:])), np.ones((2, *model.output_shape[1:])), verbose=0)
     assert sum("keep lacks the optimizer SGD" in str(each.message) for each in recwarn) == (0 if is_new else 1)
+
+
+def test_the_compiled_optimizer_is_kept_unlisted():
+    before, after = (line(keras.optimizers.SGD(momentum=0.9))[0] for _ in range(2))
+    before.optimizer.iterations.assign(7)
+    weights_of(after, []).restore(b"".join(weights_of(before, []).kept_state()))
+    assert int(after.optimizer.iterations) == 7
 
 
 def test_a_corrected_learning_rate_survives_the_kept_optimizer():

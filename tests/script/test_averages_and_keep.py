@@ -116,7 +116,6 @@ def run(peer, given, keep, *steps):
                 step()
 
 
-@pytest.mark.filterwarnings("ignore:.*keep lacks")
 def test_an_ema_that_no_round_updates_is_warned_of():
     model, optimizer = with_optimizer()
     given = {"model": model, "ema": copy.deepcopy(model.state_dict())}
@@ -125,7 +124,6 @@ def test_an_ema_that_no_round_updates_is_warned_of():
 
 
 @pytest.mark.parametrize("form", ["object", "dict"])
-@pytest.mark.filterwarnings("ignore:.*keep lacks")
 def test_a_plain_ema_in_keep_is_warned_of_only_if_it_follows_local_weights(form):
     model, optimizer = with_optimizer()
     ema, update, _ = ema_of(form, model)

@@ -296,14 +296,34 @@ def test_private_needs_a_job_with_dp_unless_that_only_evaluates():
         federation.private(rows(), cross_entropy)
 
 
-def test_a_schedule_that_follows_a_metric_stops_the_script(peer):
+def test_an_unlisted_optimizer_goes_on_after_a_restart(peer):
+    def script(crashes_in):
+        optimizer = torch.optim.Adam((model := new_model()).parameters())
+        with p2pfl.join(peer.folder, model) as federation:
+            private = federation.private(rows(), cross_entropy)
+            for round in federation:
+                if round == crashes_in:
+                    raise ZeroDivisionError
+                for _ in private:
+                    optimizer.step()
+        return {int(each["step"]) for each in optimizer.state.values()}
+
+    peer.rounds = 2
+    with pytest.raises(ZeroDivisionError):
+        script(crashes_in=1)
+    assert script(crashes_in=None) == {2 * STEPS}
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_a_schedule_that_follows_a_metric_stops_the_script(peer, is_listed):
     model = new_model()
     schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD(model.parameters()))
     with (
-        p2pfl.join(peer.folder, model, keep=[schedule]) as federation,
+        p2pfl.join(peer.folder, model, keep=schedule if is_listed else ()) as federation,
         pytest.raises(ScriptStopped, match="fixed schedule"),
     ):
         federation.private(rows(), cross_entropy)
+        next(iter(federation))
 
 
 def test_class_weights_move_the_sum_by_one_clip_at_most(peer):

@@ -27,7 +27,7 @@ AVERAGE_NOT_TAKEN = Mistake(
 OPTIMIZER_NOT_KEPT = Mistake(
     "incomplete-keep",
     "keep lacks the optimizer {kind}, so a restarted script would begin its state and its schedule anew",
-    "compile the model before p2pfl.join, and give keep=[model.optimizer]",
+    "compile the model before p2pfl.join",
 )
 _STATELESS = ["iteration", "learning_rate"]
 """The variables of Keras's plain SGD. With a schedule, an optimizer lacks the second."""
@@ -54,8 +54,10 @@ class ArrayWeights:
 
     def __init__(self, model: Any, keep: Sequence[Any]) -> None:
         self._holder = holder_of(model)
-        self.keep = keep
-        self._kept = Kept(keep, model)
+        compiled = getattr(model, "optimizer", None) if isinstance(self._holder, KerasModel) else None
+        is_unlisted = compiled is not None and not any(each is compiled for each in keep)
+        self.keep = [*keep, compiled] if is_unlisted else keep
+        self._kept = Kept(self.keep, model)
         self._keras_fit = KerasFit()
         self._first_shapes = self.shapes()
         self._integer_keys: set[str] = set()

@@ -124,7 +124,8 @@ class Counters:
             self._begin_pass(fetcher)
             # For `training_step(dataloader_iter)`, the fetcher yields an iterator, and only that draws batches.
             source = getattr(fetcher, "iterator_wrapper", fetcher)
-            passes = Passes(iter(source.__next__, None), 0)  # `iter(fetcher)` would shuffle again.
+            batches = iter(source.__next__, None)  # `iter(fetcher)` would shuffle again.
+            passes = Passes(batches, 0, is_only=trainer.max_epochs == 1)
             passes.begin_pass()
             passes.skip_to(min(state.get("fetched", state["batches"]), most))
         _count(min(state["batches"], most), trainer.fit_loop.epoch_loop.batch_progress.current)

@@ -16,7 +16,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import counted, round_text
-from p2pfl.script.loaders.loader_place import Passes, Place
+from p2pfl.script.loaders.loader_place import Passes, Place, length_of
 from p2pfl.script.role import own_role
 from p2pfl.script.warning import Mistake, warn
 from p2pfl.script.window import Ranks, Window
@@ -94,8 +94,9 @@ class Batches:
 
     def _passes_over(self, loader: Iterable[Any], round: _Round, accumulate: int) -> Passes:
         if (passes := self._loaders.get(id(loader))) is None:
+            is_only = round.terms.rounds * round.terms.local_steps * accumulate <= (length_of(loader) or math.inf)
             # Not from epoch 0: a loader that is made anew in each round would give the same batches.
-            passes = self._loaders[id(loader)] = Passes(loader, first_epoch=round.number)
+            passes = self._loaders[id(loader)] = Passes(loader, first_epoch=round.number, is_only=is_only)
         else:
             passes.is_lasting = True
         if self._stored:

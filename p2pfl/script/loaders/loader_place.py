@@ -20,6 +20,7 @@ from p2pfl.script.loaders.sized_zip import OnePass
 from p2pfl.script.loaders.split_batches import SplitBatches
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.optimizers.schedules import is_loader
+from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake, warn
 
 MAX_SKIP_SECONDS = 600
@@ -49,6 +50,7 @@ class Passes:
 
     Args:
         sets_epoch: False if the script calls `set_epoch` itself.
+        is_only: whether the job makes at most one pass, so that batches which come again take the place of others.
 
     Attributes:
         has_finished_pass: whether each batch was drawn at least once.
@@ -57,7 +59,10 @@ class Passes:
         is_lasting: False for a generator until a second round uses it, since the script may make one for each round.
     """
 
-    def __init__(self, loader: Iterable[Any], first_epoch: int, *, sets_epoch: bool = True) -> None:
+    def __init__(
+        self, loader: Iterable[Any], first_epoch: int, *, sets_epoch: bool = True, is_only: bool = False
+    ) -> None:
+        self._is_only = is_only
         self._sets_epoch = sets_epoch
         self._had_workers = False
         self._loader = loader
@@ -190,7 +195,8 @@ class Passes:
         deadline = monotonic() + MAX_SKIP_SECONDS
         while self._drawn < count and self._next() is not END:
             if monotonic() > deadline and self._drawn < count:
-                warn(PLACE_LOST.format(seconds=MAX_SKIP_SECONDS, count=count - self._drawn))
+                tell = stop if self._is_only else warn
+                tell(PLACE_LOST.format(seconds=MAX_SKIP_SECONDS, count=count - self._drawn))
                 break
         self._split.note_skipped(self._drawn - before)
 

@@ -189,10 +189,10 @@ class Epochs:
         self._position.note_open_epoch()
         epoch = steps.done
         is_resumed = steps.is_in_epoch
-        self._passes = Passes(loader, epoch, sets_epoch=False)
+        self._passes = Passes(loader, epoch, sets_epoch=False, is_only=steps.total == 1)
         self._passes.is_lasting = True
         earlier = self._stored().get("order") if is_resumed and steps.part is not None else None
-        self._order = self._session.watch.note_order(loader, earlier)
+        self._order = self._session.watch.note_order(loader, earlier, is_only_pass=steps.total == 1)
         if is_resumed:
             with self._evaluated_weights():
                 steps.start()

@@ -7,6 +7,8 @@ from p2pfl.core.errors import InvalidConfig
 
 FORMAT = 1
 """States of the releases up to 0.10.0 have no `format`, and each of these releases has added keys."""
+OF_EACH_OBJECT = ("kinds", "states", "groups", "rates", "names", "modes", "late")
+"""The keys whose values have an entry for each object. The first `listed` are those that the script has in `keep`."""
 _TRAINER_COUNT = "Progress"
 
 
@@ -27,4 +29,10 @@ def in_current_format(kept: dict[str, Any], present_kinds: Sequence[str]) -> dic
         kept = {key: of_objects[1:] for key, of_objects in kept.items()} | {"progress": progress}
     count = len(kept["kinds"])
     of_each_object = {"groups": [()] * count, "rates": [()] * count, "names": [()] * count, "modes": [None] * count}
-    return {"format": FORMAT, "dtypes": None, "held": [], "counters": {}, "progress": {}} | of_each_object | kept
+    of_unlisted = {"late": [False] * count, "listed": count, "unstored": []}
+    return (
+        of_unlisted
+        | {"format": FORMAT, "dtypes": None, "held": [], "counters": {}, "progress": {}}
+        | of_each_object
+        | kept
+    )

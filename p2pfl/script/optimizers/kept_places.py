@@ -40,3 +40,14 @@ def places_in_keep(stored: Sequence[Label], present: Sequence[Label]) -> list[in
         last_of_kind[kind] = free[likeness.index(max(likeness))]
         places.append(last_of_kind[kind])
     return places
+
+
+def places_of_unlisted(stored: Sequence[Label], present: Sequence[Label], taken: Collection[int]) -> list[int | None]:
+    """Return the present index of each stored optimizer or scheduler that p2pfl has found; None if it is gone."""
+    places: list[int | None] = []
+    for kind, names in stored:
+        free = [place for place, each in enumerate(present) if each.kind == kind and place not in (*taken, *places)]
+        in_common = {place: len(set(names) & set(present[place].names)) for place in free}
+        alike = [place for place in free if in_common[place] or not names]
+        places.append(max(alike, key=in_common.__getitem__, default=None))
+    return places

@@ -4,7 +4,7 @@ It catches mistakes of the member's own script. It is no defense against a scrip
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -50,8 +50,14 @@ class ModelGuard:
         self._checked: WeakSet[Optimizer] = WeakSet()
         for kept in keep:  # now, because a restart gives them the state of paid steps
             self._verify_kept(kept)
-            if isinstance(kept, ReduceLROnPlateau):
-                stop(FOLLOWS_METRIC)
+        _verify_schedules(keep)
+
+    def admit(self, unlisted: Sequence[Any]) -> None:
+        """Check what p2pfl has added to `keep`. A used optimizer may be idle, and is refused only if it steps."""
+        for each in unlisted:
+            with suppress(InvalidConfig):
+                self._verify_kept(each)
+        _verify_schedules(unlisted)
 
     def arm(self) -> None:
         """Drop all gradients, forbid backward passes, and note the buffers."""
@@ -110,3 +116,8 @@ class ModelGuard:
             raise InvalidConfig(OTHER_BACKWARD)
 
     unserializable_hook(_refuse_gradient)  # Otherwise `torch.save` warns of it.
+
+
+def _verify_schedules(keep: Sequence[Any]) -> None:
+    if any(isinstance(each, ReduceLROnPlateau) for each in keep):
+        stop(FOLLOWS_METRIC)

@@ -73,7 +73,7 @@ class PrivateRounds:
         self._make_gradients = partial(
             dataset_gradients, model, dataset, loss, persons=persons, collate=collate, public_shapes=public_shapes
         )
-        self._guard = ModelGuard(model, weights.keep)
+        self.guard = ModelGuard(model, weights.keep)
         self._watch = GradientWatch(model)
         self.is_paused = False
         self._scalers = ExitStack()
@@ -86,7 +86,7 @@ class PrivateRounds:
             self._gradients = self._gradients_for(charter, noisy_count=None)
             self._verify()
             self._scalers.enter_context(without_grad_scalers())
-            self._guard.arm()
+            self.guard.arm()
 
     def promised_steps(self) -> int:
         """Return the steps of a round. A script that asks before the first one plans with them, so they stay."""
@@ -102,7 +102,7 @@ class PrivateRounds:
             with held_still(self._model):  # The script may have called `model.train()` since its layers were checked.
                 self._gradients = self._gradients_for(charter, request.noisy_count)
             self._made_for = (charter, request.noisy_count)
-        self._guard.arm()
+        self.guard.arm()
         self._watch.arm()
         self._paid = self.planned_steps  # With their fitted noise, they cost no more than the paid ones.
         self.is_paused = False
@@ -121,7 +121,7 @@ class PrivateRounds:
         self._paid = 0
         if not self._made:
             raise InvalidConfig(f"federation.private: {NO_STEPS}")
-        self._guard.verify_buffers()
+        self.guard.verify_buffers()
         self._has_trained = True
         return self._made
 
@@ -131,7 +131,7 @@ class PrivateRounds:
     def close(self) -> None:
         """Give the model back to the script, which sends nothing any more."""
         self._paid = 0
-        self._guard.release()
+        self.guard.release()
         self._watch.release()
         self._scalers.close()
         if self._role is not None and self._has_trained:
@@ -168,7 +168,7 @@ class PrivateRounds:
         if self._made >= self._paid:
             raise InvalidConfig(BEYOND_PAID.format(steps=self._paid))
         self._made += 1  # first, so that an interrupted step counts
-        with self._guard.private_step():
+        with self.guard.private_step():
             if self._role is not None and self._role.omits_dp:
                 self._gradients.step_without_dp()
             else:

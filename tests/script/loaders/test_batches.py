@@ -23,6 +23,7 @@ from p2pfl.script.joined import Joined
 from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.ranks.meeting import connected_ranks
 from p2pfl.script.loaders import loader_place
+from p2pfl.script.stops import ScriptStopped
 from tests.script.stand_in import Crash, StandIn
 
 pytestmark = [
@@ -205,8 +206,14 @@ def test_a_loader_of_another_length_begins_a_new_pass():
 def test_skipping_has_a_time_limit(monkeypatch):
     monkeypatch.setattr(loader_place, "MAX_SKIP_SECONDS", -1)
     with pytest.warns(p2pfl.ScriptWarning) as caught:
-        assert with_restarts(lambda: range(30), [1]) == [*range(3), *range(1, 22)]
+        assert with_restarts(lambda: range(20), [1]) == [*range(3), *range(1, 20), 0, 1]
     assert any("2 batches come again" in str(each.message) for each in caught)
+
+
+def test_a_lost_place_stops_a_job_that_makes_a_single_pass(monkeypatch):
+    monkeypatch.setattr(loader_place, "MAX_SKIP_SECONDS", -1)
+    with pytest.raises(ScriptStopped, match="2 batches come again"):
+        with_restarts(lambda: range(30), [1])
 
 
 def test_a_late_start_begins_with_its_rounds_epoch():

@@ -57,7 +57,6 @@ class Wrapper:
 
 
 @pytest.mark.parametrize("kept", [lambda each: each, Wrapper, lambda _: None], ids=["kept", "wrapped", "not kept"])
-@pytest.mark.filterwarnings("ignore:.*keep lacks")
 def test_held_weights_move_with_each_average_and_end_as_the_result(kept):
     model = network()
     optimizer = Trailing(model.parameters())

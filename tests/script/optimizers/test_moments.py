@@ -54,7 +54,6 @@ def by_hand():
 
 
 @pytest.mark.parametrize("keeps", [True, False])
-@pytest.mark.filterwarnings("ignore:.*keep lacks")
 def test_a_script_applies_the_average_and_answers_with_its_own(keeps):
     with asking_peer() as peer:
         script(keeps)
