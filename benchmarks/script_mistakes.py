@@ -1,6 +1,6 @@
 """Which mistakes stop a script, how many honest ones are stopped, and who else ends with a worse model.
 
-    python benchmarks/script_mistakes.py      # about three minutes
+    python benchmarks/script_mistakes.py      # about two minutes
 
 Members train in numpy and average exactly, without peers. The checks are those of scripts and peers. Each job gets the
 hints and the `clip_norm` of a trial on its first member's rows, as with `--like`. A member knows its own steps, as with
