@@ -13,10 +13,9 @@ from dataclasses import replace
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import Mistake
-from p2pfl.script.privacy.rules import warn_of_data
 from p2pfl.script.role import own_role
 from p2pfl.script.stop_kinds import ALLOWABLE, OF_PRIVACY, WITHOUT_ROWS, verify_allowable
-from p2pfl.script.warning import record, warn
+from p2pfl.script.warning import record, warn, warn_of_data
 
 ALLOWED_VARIABLE = "P2PFL_ALLOW"
 """The allowed kinds, separated by commas. In the environment, they reach further ranks and a trial's copies."""

@@ -5,6 +5,7 @@ The record comes first, so it depends neither on the script's filters of warning
 
 import inspect
 import os
+import sys
 import sysconfig
 import threading
 import warnings
@@ -43,6 +44,14 @@ def warn(mistake: Mistake) -> None:
     """Record a mistake, and warn of it."""
     record(mistake)
     warn_at_script(str(mistake))
+
+
+def warn_of_data(warning: Mistake) -> None:
+    """Give a warning that a row may have caused. It never ends the script, not even under `python -W error`."""
+    try:
+        warn(warning)
+    except UserWarning:
+        sys.stderr.write(f"{warning}\n")
 
 
 def show(text: str, caller: str = "p2pfl.join") -> None:

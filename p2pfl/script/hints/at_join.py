@@ -12,11 +12,10 @@ from p2pfl.script.hints.sizes import Sizes, sizes_of
 from p2pfl.script.hints.source import hints_for
 from p2pfl.script.mistakes.local_inputs import ADVICE_UNDER_DP, OWN_TABLE, own_transformer
 from p2pfl.script.model.weights import Weights
-from p2pfl.script.privacy.rules import warn_of_data
 from p2pfl.script.role import own_role
 from p2pfl.script.stops import stop
 from p2pfl.script.variables import Held, scopes, walk
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake, warn, warn_of_data
 
 
 def look_at_variables(

@@ -29,10 +29,9 @@ from p2pfl.script.inputs.unlisted import check_unlisted
 from p2pfl.script.links.alone.plan import read_plan
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.model.leaves import is_instance
-from p2pfl.script.privacy.rules import warn_of_data
 from p2pfl.script.role import ALONE, Role
 from p2pfl.script.stops import allowed_kinds
-from p2pfl.script.warning import warn
+from p2pfl.script.warning import warn, warn_of_data
 
 if TYPE_CHECKING:
     from p2pfl.script.inputs.fitting import Fitting

@@ -30,8 +30,8 @@ from p2pfl.learning.seeding import secretly_seeded
 from p2pfl.learning.tensors.copies import send
 from p2pfl.node.disk.mistakes_file import OUTPUTS_UNCLEAR
 from p2pfl.script.privacy.output_probe import SCALES, OutputProbe, Reading, Scale, log_probabilities
-from p2pfl.script.privacy.rules import ROWS_NOT_COUNTED, warn_of_data
-from p2pfl.script.warning import Mistake
+from p2pfl.script.privacy.rules import ROWS_NOT_COUNTED
+from p2pfl.script.warning import Mistake, warn_of_data
 
 _PROBED_ROWS = 8
 

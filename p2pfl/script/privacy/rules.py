@@ -1,11 +1,9 @@
 """What a job with DP-SGD refuses in a script. Others see a member fail, so no refusal here depends on a row."""
 
-import sys
-
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.training.script.values import Values, checked_statistics
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake
 
 NO_DP = (
     "federation.private: this job has no DP-SGD, and so no budget for private steps; add --epsilon 3 to p2pfl run in "
@@ -51,11 +49,3 @@ def statistics_for(charter: Charter, values: Values) -> Values:
     if charter.is_private_script:
         raise InvalidConfig(NO_SUM)
     return checked_statistics(charter.shared_statistics, values)
-
-
-def warn_of_data(warning: Mistake) -> None:
-    """Give a warning that a row may have caused. It never ends the script, not even under `python -W error`."""
-    try:
-        warn(warning)
-    except UserWarning:
-        sys.stderr.write(f"{warning}\n")

@@ -20,10 +20,10 @@ from p2pfl.node.jobs.training.script.messages import Train, Unit
 from p2pfl.script.privacy.gradient_watch import GradientWatch, without_grad_scalers
 from p2pfl.script.privacy.mean_outputs import ROWS, mean_outputs
 from p2pfl.script.privacy.model_guard import ModelGuard
-from p2pfl.script.privacy.rules import NO_DP, warn_of_data
+from p2pfl.script.privacy.rules import NO_DP
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.torch_weights import TorchWeights
-from p2pfl.script.warning import Mistake
+from p2pfl.script.warning import Mistake, warn_of_data
 
 OUTSIDE_ROUND = "federation.private: no round is under way; iterate over it inside `for round in federation`"
 BEYOND_PAID = (

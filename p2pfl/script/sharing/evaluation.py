@@ -16,12 +16,12 @@ from p2pfl.node.monitoring.shared_metrics import means_of, metrics_text, noise_n
 from p2pfl.script.links.opening import FOLDER
 from p2pfl.script.links.peer_link import Link
 from p2pfl.script.model import weights as model_access
-from p2pfl.script.privacy.rules import EVALUATION_UNDONE, warn_of_data
+from p2pfl.script.privacy.rules import EVALUATION_UNDONE
 from p2pfl.script.role import ALONE, own_role
 from p2pfl.script.sharing.returned import CALLER, Returned, single_numbers
 from p2pfl.script.sharing.reused_metrics import ReusedMetrics
 from p2pfl.script.sharing.torch_metrics import COARSE
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake, warn, warn_of_data
 from p2pfl.script.window import Ranks
 
 if TYPE_CHECKING:
