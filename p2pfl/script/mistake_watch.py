@@ -117,7 +117,7 @@ class MistakeWatch:
         self._has_had_round = False
         self._began_with_zero_rate = False
         self.end_check: EndCheck | None = None
-        self._schedules = ScheduleLengths(weights.keep)
+        self._schedules = ScheduleLengths(())
         self._stale: StaleCopyWatch | None = None
         self._read_ahead: ReadAheadWatch | None = None
         self._skip: SkipWatch | None = None
@@ -179,6 +179,7 @@ class MistakeWatch:
                 self._warn(mistake)
         if self._own is not None:  # The script may have loaded weights since it joined.
             self._own = self._samples()
+            self._schedules = ScheduleLengths(self._weights.keep)  # By now it has those that were not listed.
             if self._is_first_rank and is_torch_model(self._weights.model):
                 from p2pfl.script.mistakes.stale_copy import StaleCopyWatch  # noqa: PLC0415 - imports torch
 

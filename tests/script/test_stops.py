@@ -117,11 +117,12 @@ def test_the_record_forgets_a_stop_and_keeps_what_was_allowed(tmp_path):
     assert read_mistakes(tmp_path) == [allowed]
 
 
-def test_a_short_schedule_stops_and_a_longer_one_is_not_undone_by_its_stored_state():
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_a_short_schedule_stops_and_a_longer_one_is_not_undone_by_its_stored_state(is_listed):
     def script(length):
         model, optimizer = with_optimizer()
         schedule = lr_scheduler.CosineAnnealingLR(optimizer, length)
-        with peer.as_peer(), p2pfl.join("a", model, keep=[optimizer, schedule]) as federation:
+        with peer.as_peer(), p2pfl.join("a", model, keep=[optimizer, schedule] if is_listed else []) as federation:
             for _ in federation:
                 train(model, optimizer)
                 federation.step()
@@ -134,11 +135,12 @@ def test_a_short_schedule_stops_and_a_longer_one_is_not_undone_by_its_stored_sta
     assert len(peer.answers) == 8
 
 
-def test_a_warm_up_from_zero_is_not_stopped():
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_a_warm_up_from_zero_is_not_stopped(is_listed):
     optimizer = torch.optim.SGD((model := network()).parameters(), 0.1)
     schedule = lr_scheduler.LambdaLR(optimizer, lambda epoch: epoch / 2)
     with peer_of(3).as_peer() as peer, pytest.warns(p2pfl.ScriptWarning, match="the learning rate is 0"):
-        for _ in (federation := p2pfl.join("a", model, keep=[optimizer, schedule])):
+        for _ in (federation := p2pfl.join("a", model, keep=[optimizer, schedule] if is_listed else [])):
             train(model, optimizer)
             federation.step()
             schedule.step()
