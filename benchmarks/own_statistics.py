@@ -36,13 +36,14 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy, relu
 
+from p2pfl.core.gain import gain_of
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
 from p2pfl.script.links.peer_link import PeerLink
 from p2pfl.script.mistakes.far_statistics import FarStatistics
 from p2pfl.script.model.norm_layers import NormLayers
-from p2pfl.script.own_statistics import SPACING, OwnStatistics, clear_gain
+from p2pfl.script.own_statistics import SPACING, OwnStatistics, prefers_own
 from p2pfl.script.torch_weights import TorchWeights
 
 COST = 0.03
@@ -241,7 +242,8 @@ class Member:
         return self.model.state_dict()
 
     def choose(self) -> None:
-        self.has_chosen |= clear_gain(*self._plain_and_own(self._validation), TrainingTerms()) is not None
+        gain = gain_of(*self._plain_and_own(self._validation), {"accuracy": "max"})
+        self.has_chosen = prefers_own(gain, has_them=self.has_chosen)
 
     def gain(self) -> float:
         plain, own = self._plain_and_own(self._test)
@@ -255,7 +257,7 @@ class Member:
 
         inputs, classes = examples
         self.model.eval()
-        with self._layers.trying_own():
+        with self._layers.trying(own=True):
             own = metrics()
         plain = metrics()
         self.model.train()

@@ -99,7 +99,7 @@ def join(
             evenly among the job's rounds, and `join` returns with the model and `keep` loaded. None: a step is a round.
             For more rounds than epochs, see `Joined.epoch`.
         own_statistics: whether the model has this site's own running statistics of batch norm whenever the script
-            validates and saves it, as sites with different scanners need. None: from the time when `evaluate` clearly
+            validates and saves it, as sites with different scanners need. None: while `evaluate` clearly
             prefers them. Training, the update and shared metrics keep the averaged ones. Only for torch, and not with
             DP.
 

@@ -45,24 +45,28 @@ NONE_FOR_EVALUATION = (
     "they are kept only for a job that this one continues"
 )
 CHOSEN = (
-    "p2pfl.join: the model now has this site's own statistics of batch norm, with which {metric} is {own:#.4g} instead "
-    "of {plain:#.4g}; own_statistics=False keeps the averaged ones\n"
+    "p2pfl.join: the model now has {which} statistics of batch norm; {metric} is {own:#.4g} with this site's own, and "
+    "{plain:#.4g} with the averaged ones\n"
 )
 SPACING = 4
 """The two are compared for the first model, after 4, 16, 64, ... rounds, and for the last. Each costs an evaluation."""
 CLEAR_GAP = 0.03
-"""About three points of accuracy. Chosen with benchmarks/own_statistics.py."""
+LEAD = 0.01
+"""About three points of accuracy to take them, and one to keep them. Chosen with benchmarks/own_statistics.py."""
 _SAMPLED_TENSORS = 8
 _MAX_SAMPLED_SIZE = 1 << 14
 
 
-def clear_gain(plain: Mapping[str, float], own: Mapping[str, float], training: TrainingTerms) -> Gain | None:
-    """Return the gain of a site's own statistics over the averaged ones, if their metrics show one clearly."""
-    gain = gain_of(plain, own, modes_of(plain, training.monitor, training.mode))
+def prefers_own(gain: Gain | None, *, has_them: bool) -> bool:
+    """Return whether a site should have its own statistics, given their gain over the averaged ones.
+
+    Under label skew, they often lead in the first rounds and are far behind later. So they stay only while they lead.
+    """
     if gain is None:
-        return None
+        return has_them
     # The weights and the examples are the same, so a large gap needs less evidence than between two trainings.
-    return gain if gain.outcome == "gains" or (gain.size > CLEAR_GAP and gain.errors > 1) else None
+    is_clear = gain.outcome == "gains" or (gain.size > CLEAR_GAP and gain.errors > 1)
+    return is_clear or (has_them and gain.size > LEAD)
 
 
 class OwnStatistics:
@@ -74,7 +78,7 @@ class OwnStatistics:
         prints: whether to tell the choice. Of several ranks, only one should.
 
     Attributes:
-        is_wanted: whether the script gets them. Once they are chosen, they stay for the job.
+        is_wanted: whether the script gets them.
     """
 
     _training: TrainingTerms
@@ -126,7 +130,7 @@ class OwnStatistics:
             return
         self._layers = layers
         if self._may_choose:
-            self.is_wanted = self._link.uses_own_statistics(chooses=self.is_wanted)
+            self.is_wanted = self._link.uses_own_statistics(choice=self.is_wanted or None)
         parameters = set(self._weights.parameters_among([key_of_name[name] for name in averaged], guess=False))
         sizes = sorted((math.prod(terms.shapes[name]), name) for name in averaged if key_of_name[name] in parameters)
         self._sampled = {
@@ -155,10 +159,19 @@ class OwnStatistics:
     def evaluate(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
         """Evaluate a model that has just been loaded. What others get is measured with the averaged statistics."""
         self._note_loaded(request.after_rounds)
-        if self._may_choose and not self.is_wanted:
-            answer = self._evaluate_and_choose(evaluation, request, stage)
-            if not self.is_wanted:
-                return answer
+        layers = self._layers
+        other = None
+        if self._may_choose and layers is not None and self._take_turn(request.after_rounds or 0) and layers.has_own:
+            with layers.trying(own=not self.is_wanted):  # First, since `evaluate=` may be where the script saves.
+                other = evaluation.measure()
+        answer = self._evaluate(evaluation, request, stage)
+        self._has_metrics = bool(modes_of(answer.metrics, self._training.monitor, self._training.mode))
+        if layers is None or other is None or not self._changes_choice(evaluation.counted, other):
+            return answer
+        layers.show_average()
+        return self._evaluate(evaluation, request, stage)
+
+    def _evaluate(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
         shares_loss = self._training.loss_patience is not None
         has_two_models = self.is_wanted and self._layers is not None and self._layers.has_own
         if self.is_wanted and self._layers is not None and not has_two_models and not self._training.rounds:
@@ -173,21 +186,19 @@ class OwnStatistics:
             return replace(plain, metrics=metrics | {"loss": plain.metrics["loss"]}, own_loss=metrics.get("loss"))
         return replace(plain, metrics=metrics)
 
-    def _evaluate_and_choose(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
-        """Evaluate with the averaged statistics. If a comparison is due, take the site's own if they are better."""
-        layers = self._layers
-        own = None
-        if layers is not None and self._take_turn(request.after_rounds or 0) and layers.has_own:
-            with layers.trying_own():  # First, since `evaluate=` may be where the script saves.
-                own = evaluation.measure()
-        answer = evaluation.evaluate(request, stage)
-        self._has_metrics = bool(modes_of(answer.metrics, self._training.monitor, self._training.mode))
-        if own is not None and self._link is not None:
-            gain = clear_gain(evaluation.counted, own, self._training)
-            self.is_wanted = self._link.uses_own_statistics(chooses=gain is not None)
-            if gain is not None and self._prints:
-                sys.stderr.write(CHOSEN.format(metric=printable(gain.metric), own=gain.after, plain=gain.before))
-        return answer
+    def _changes_choice(self, present: Mapping[str, float], other: Mapping[str, float]) -> bool:
+        """Choose by the metrics with the present statistics and with the other ones. Return whether those have won."""
+        had_them = self.is_wanted
+        plain, own = (other, present) if had_them else (present, other)
+        gain = gain_of(plain, own, modes_of(plain, self._training.monitor, self._training.mode))
+        if self._link is not None:
+            self.is_wanted = self._link.uses_own_statistics(choice=prefers_own(gain, has_them=had_them))
+        if self.is_wanted != had_them and gain is not None and self._prints:
+            which = "this site's own" if self.is_wanted else "the averaged"
+            sys.stderr.write(
+                CHOSEN.format(which=which, metric=printable(gain.metric), own=gain.after, plain=gain.before)
+            )
+        return self.is_wanted != had_them
 
     def _take_turn(self, rounds: int) -> bool:
         """Return whether a comparison is due after so many rounds, and if so plan the next."""

@@ -161,11 +161,15 @@ def test_few_rounds_compare_them_and_no_upload_changes():
     assert looks == len([1, 4, 16, 20])
 
 
-def test_the_choice_outlasts_a_restart_and_worse_figures():
-    peer = EvaluatingStandIn(network(), 4, crash_before=2)
+@pytest.mark.parametrize(("later", "is_kept"), [(0.82, True), (0.8, False), (0.5, False)])
+def test_the_choice_outlasts_a_restart_while_they_lead(later, is_kept):
+    peer = EvaluatingStandIn(model := network(), 4, crash_before=2)
     with pytest.raises(Crash):
         run(network(), peer, evaluate=validation(peer, 0.9))
-    assert_close(run(network(), peer, evaluate=validation(peer, 0.7)), [alone(None, 3), alone(None, 4)])
+    evaluate = validation(peer, later)
+    assert torch.allclose(run(model, peer, evaluate=evaluate)[-1], alone(None, 4)) == is_kept
+    assert evaluate.saw_average[-1] != is_kept
+    assert is_judged_with_own(peer._run) == is_kept
 
 
 def test_under_dp_they_are_never_chosen_or_kept():

@@ -213,8 +213,8 @@ class KeepsStatistics(Protocol):
     def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         """Return those for the model that has just been loaded; see `OwnStatisticsFiles.pair_with`."""
 
-    def uses_own_statistics(self, *, chooses: bool) -> bool:
-        """Note if the script `chooses` them now. Return whether it has done so in this job, also before a restart."""
+    def uses_own_statistics(self, *, choice: bool | None) -> bool:
+        """Store the script's `choice`, and return it. With None, return the last one that this job has stored."""
 
 
 @runtime_checkable
@@ -412,11 +412,12 @@ class PeerLink:
         """See `KeepsStatistics.own_statistics`."""
         return self._statistics_files().pair_with(sample, rounds).statistics
 
-    def uses_own_statistics(self, *, chooses: bool) -> bool:
+    def uses_own_statistics(self, *, choice: bool | None) -> bool:
         """See `KeepsStatistics.uses_own_statistics`."""
-        if chooses:
-            note_script(self._run, evaluates_own=True)
-        return chooses or is_judged_with_own(self._run)
+        if choice is None:
+            return is_judged_with_own(self._run)
+        note_script(self._run, evaluates_own=choice)
+        return choice
 
     def _statistics_files(self) -> OwnStatisticsFiles:
         if self._statistics is None:

@@ -125,9 +125,10 @@ class NormLayers:
         self._shows_own = self.has_own
 
     @contextmanager
-    def trying_own(self) -> Iterator[None]:
-        """Show the site's statistics for an evaluation that the training's random numbers do not depend on."""
-        self.show_own()
+    def trying(self, *, own: bool) -> Iterator[None]:
+        """Show the site's `own` statistics, or the loaded ones, for an evaluation that leaves no trace."""
+        if own:
+            self.show_own()
         try:
             with torch.random.fork_rng(devices=[]):  # A loader draws a seed.
                 yield

@@ -36,8 +36,9 @@ _MAX_ITEMS = 1000
 def unlisted(model: nn.Module, keep: Sequence[Any]) -> list[Any]:
     """Return the optimizers and then the schedulers for which nothing in `keep` stands, in one order at each start."""
     objects = gc.get_objects()  # Neither does a parameter know its optimizers, nor an optimizer its schedulers.
-    kinds = set(filter(_steps_and_loads, set(map(type, objects))))
-    steppers = list(compress(objects, map(kinds.__contains__, map(type, objects))))
+    types = list(map(type, objects))
+    kinds = set(filter(_steps_and_loads, set(types)))
+    steppers = list(compress(objects, map(kinds.__contains__, types)))
     place_of = {id(each): place for place, each in enumerate(model.parameters())}
 
     def trained_by(optimizer: Any) -> list[int]:

@@ -243,8 +243,8 @@ class TrialLink:
     def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
         return self._inner.own_statistics(sample, rounds) if isinstance(self._inner, KeepsStatistics) else {}
 
-    def uses_own_statistics(self, *, chooses: bool) -> bool:
-        return isinstance(self._inner, KeepsStatistics) and self._inner.uses_own_statistics(chooses=chooses)
+    def uses_own_statistics(self, *, choice: bool | None) -> bool:
+        return isinstance(self._inner, KeepsStatistics) and self._inner.uses_own_statistics(choice=choice)
 
     def initial_model(self) -> Mapping[str, RawTensor]:
         return self._inner.initial_model()

@@ -212,9 +212,9 @@ class RanksLink:
         self.share(own, own.update)
         return own
 
-    def uses_own_statistics(self, *, chooses: bool) -> bool:
+    def uses_own_statistics(self, *, choice: bool | None) -> bool:
         """Give all ranks the choice of rank 0."""
-        return self.decide(isinstance(self._peer, KeepsStatistics) and self._peer.uses_own_statistics(chooses=chooses))
+        return self.decide(isinstance(self._peer, KeepsStatistics) and self._peer.uses_own_statistics(choice=choice))
 
     def initial_model(self) -> Mapping[str, RawTensor]:
         """Return the charter's initial model at rank 0, and no tensors elsewhere. One rank may call this alone."""

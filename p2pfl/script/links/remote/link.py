@@ -140,9 +140,9 @@ class RemoteLink:
         ]
         return own
 
-    def uses_own_statistics(self, *, chooses: bool) -> bool:
+    def uses_own_statistics(self, *, choice: bool | None) -> bool:
         """See `KeepsStatistics.uses_own_statistics`."""
-        return bool(self._for_script(lambda: self._call("uses_own_statistics", value=chooses)).get("value"))
+        return bool(self._for_script(lambda: self._call("uses_own_statistics", value=choice)).get("value"))
 
     def begin_repeat(self) -> bool:
         """See `Resumable.begin_repeat`."""

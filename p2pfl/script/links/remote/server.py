@@ -134,9 +134,8 @@ class _Server:
             case "own_statistics" if isinstance(rounds, int | None) and call["tensors"]:
                 sample = call["tensors"]
                 return {"tensors": link.own_statistics(sample, rounds) if isinstance(link, KeepsStatistics) else {}}
-            case "uses_own_statistics":
-                chooses = call.get("value") is True
-                return {"value": isinstance(link, KeepsStatistics) and link.uses_own_statistics(chooses=chooses)}
+            case "uses_own_statistics" if isinstance(choice := call.get("value"), bool | None):
+                return {"value": isinstance(link, KeepsStatistics) and link.uses_own_statistics(choice=choice)}
             case "store_note":
                 if isinstance(link, KeepsNotes):
                     link.store_note(_note_in(call))
