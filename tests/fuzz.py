@@ -25,6 +25,8 @@ DECODERS = (
     "tests/crypto/test_handshake.py",
     "tests/crypto/test_shares.py",
     "tests/crypto/test_envelope.py",
+    "tests/crypto/test_union_table.py",
+    "tests/node/jobs/test_survey_entries.py",
     "tests/node/libp2p/test_frames.py",
     "tests/node/libp2p/test_yamux.py",
     "tests/node/libp2p/test_channel.py",

@@ -51,6 +51,7 @@ TINY = {
     "studies": "--scale 50 --tables progression --splits 2",
     "study_kinds": "--rows 20000",
     "study_methods": "--rows 4000",
+    "survey": "--values 100 --repeats 1",
     "tables": "--rows 10000 --columns 50",
     "transfers": "--trees 2",
     "trial": "--peers 3 --rounds 1 --seconds 0.1",

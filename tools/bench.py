@@ -52,6 +52,7 @@ NAMES = (
     "ranks",
     "pooled_fit",
     "differing_sites",
+    "survey",
     "script_passing",
     "script_round",
     "script_mistakes",

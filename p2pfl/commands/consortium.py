@@ -88,6 +88,14 @@ def propose(
             "those that other options change. A series that a change of the charter has ended is proposed as a series.",
         ),
     ] = None,
+    survey: Annotated[
+        bool,
+        typer.Option(
+            "--survey",
+            help="With --like TRIAL: train nothing, but find the classes and categories of all members, for the next "
+            "trial. Nobody learns whose they are.",
+        ),
+    ] = False,
     rounds: Annotated[
         int | None,
         typer.Option(
@@ -221,6 +229,7 @@ def propose(
         tell=tell,
         settings=settings,
         like=like,
+        survey=survey,
         unfinished=unfinished,
     )
     _allow_and_show(job, tell, as_json=as_json)

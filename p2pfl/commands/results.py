@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import RunFolder, say, show
+from p2pfl.commands.common import RunFolder, refuse_options, say, show
 from p2pfl.commands.job_models import (
     JobOrNewest,
     applicant_cells,
@@ -41,6 +41,7 @@ LabelledFile = Annotated[
         metavar="[FILE]", help="A table with the charter's columns and the target. Default: the member's held-out data."
     ),
 ]
+_OF_MODELS = ("member", "finetuned", "unfinished", "best", "own_statistics")
 CUTOFF_HELP = (
     "From which probability a row counts as the second of two classes: a number such as 0.2, or a rule. balanced: "
     "where the recognized shares of both classes have the largest sum. sensitivity=0.9: the largest cut-off that finds "
@@ -282,12 +283,14 @@ def _say_written(files: Sequence[Path]) -> None:
 
 @results_app.command(epilog="Next: safetensors.torch.load_file(FILE) gives the state dict of the task's model.")
 def export(
+    context: typer.Context,
     run: RunFolder,
     output: Annotated[
         Path,
         typer.Argument(
             help="The file to write: safetensors; or ONNX for a table's model, if it ends in .onnx. For a model of "
-            "transformers or PEFT, a name without an ending becomes a folder for from_pretrained."
+            "transformers or PEFT, a name without an ending becomes a folder for from_pretrained. For a survey's "
+            "values, a name that ends in .json."
         ),
     ],
     member: ChosenMember = None,
@@ -326,9 +329,18 @@ def export(
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.models.opening import open_model, verify_usable, was_stopped
+    from p2pfl.node.jobs.kind import Family, family_of
 
     job = job or newest_training(run, ("done", "failed") if unfinished else ("done",))
     handle = chosen_job(run, job)
+    if handle is not None and family_of(handle.kind) is Family.SURVEY:
+        from p2pfl.commands.survey import export_values
+
+        refuse_options(context, _OF_MODELS, "applies only to a model, and this job is a survey")
+        export_values(handle, output)
+        if passport:
+            write_passport(handle, output)
+        return
     if passport and (handle is None or finetuned):
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
     if (passport or finetuned) and (unfinished or best):

@@ -59,6 +59,7 @@ _OF_TRIALS = (
     "seed",
     "changes",
     "parameters",
+    "inputs",
 )
 
 
@@ -122,6 +123,13 @@ def run(
     ] = 0,
     parameters: ParameterOptions = None,
     changes: Changes = None,
+    inputs: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A survey's values, as p2pfl export writes them. The trial adds them to its classes and categories.",
+        ),
+    ] = None,
     folder: Annotated[
         Path | None,
         typer.Option("--run", help="The folder for the results of a trial or of --alone. Default: a new one in runs/."),
@@ -145,6 +153,9 @@ def run(
     dataset: FollowedDataset = None,
     command: FollowedCommand = None,
     allowed: Allowed = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="With --config: send the script's values to a survey without asking.")
+    ] = False,
 ) -> None:
     """Federate your training script: in a local trial, or as a real member.
 
@@ -160,7 +171,7 @@ def run(
     if config is not None:
         refuse_options(context, _OF_TRIALS, "applies only to a trial, and with --config the job has the settings")
         if follow:
-            refuse_options(context, ("job", "alone", "rounds", "folder"), "does not apply with --follow")
+            refuse_options(context, ("job", "alone", "rounds", "folder", "yes"), "does not apply with --follow")
             _follow(config, dataset, target, arguments or (), command=command, is_module=module)
             return
         script = script_named(target, is_module=module)
@@ -168,16 +179,17 @@ def run(
             environment = _environment_alone(script, config, job, rounds, folder)
         else:
             refuse_options(context, ("rounds", "folder"), "applies only to a trial, or with --alone")
-            environment = _environment_of_member(script, config, job)
+            environment = _environment_of_member(script, config, job, yes=yes)
         _run_as_member(script, arguments or (), config, environment)
         return
-    refuse_options(context, ("job", "alone", "follow"), "applies only with --config FOLDER")
+    refuse_options(context, ("job", "alone", "follow", "yes"), "applies only with --config FOLDER")
     script = script_named(target, is_module=module)
     with without_collection():
         from p2pfl.core.settings import merged, settings_from
         from p2pfl.core.terms.series import combinations, grid_from
         from p2pfl.node.charter.chosen_topology import nodes_of, with_topology
         from p2pfl.node.charter.noise_terms import epsilon_from
+        from p2pfl.node.jobs.survey.files import lists_for_trial
         from p2pfl.trial.settings import TrialSettings
 
     terms: dict[str, Any] = {"training": {"rounds": rounds or USUAL_ROUNDS}}
@@ -207,11 +219,12 @@ def run(
         share_metrics,
         budget,
         parameters=variants[0],
+        further_values={} if inputs is None else lists_for_trial(inputs),
     )
     if rounds is None and "rounds" not in changed.get("training", {}):
         settings = replace(settings, has_default_rounds=True)
     if len(variants) > 1:
-        _run_trials(settings, grid, folder, debug=bool(context.obj))
+        _run_trials(context, settings, grid, folder)
     else:
         result, folder = _run_trial(settings, folder, debug=bool(context.obj))
         _show(context, result, folder, settings)
@@ -279,18 +292,20 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
     return names
 
 
-def _environment_of_member(script: "Script", config: Path, job: str | None) -> dict[str, str]:
+def _environment_of_member(script: "Script", config: Path, job: str | None, *, yes: bool) -> dict[str, str]:
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.script.launch.job_run import seed_variable
     from p2pfl.script.links.job_choice import waiting_job
     from p2pfl.script.links.opening import FOLDER, JOB
+    from p2pfl.script.role import YES
 
     consortium = Consortium(config)
     job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
     training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
     typer.echo(f"running {quoted(script)} as {consortium.name}, for {training}", err=True)
-    return {FOLDER: str(config.absolute()), JOB: job_id or ""} | seed_variable(consortium, job_id)
+    consent = {YES: "1"} if yes else {}
+    return {FOLDER: str(config.absolute()), JOB: job_id or ""} | seed_variable(consortium, job_id) | consent
 
 
 def _environment_alone(
@@ -361,12 +376,13 @@ def _become_script(script: "Script", arguments: Sequence[str], environment: dict
     os.execve(command[0], command, with_hash_seed(os.environ | environment))  # noqa: S606 - the user's own script
 
 
-def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | None, *, debug: bool) -> None:
+def _run_trials(context: typer.Context, settings: "TrialSettings", grid: dict[str, Any], wanted: Path | None) -> None:
     """Run a trial for each combination, in a numbered folder. The folder above them can be proposed as a series."""
     import tomlkit
 
     from p2pfl.core.terms.hints import HintTerms, TrialUpdate
     from p2pfl.core.terms.series import combinations, parameters_text
+    from p2pfl.node.disk.inputs_file import trial_lists, write_trial_lists
     from p2pfl.node.disk.store import link
     from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE, read_hints, write_hints
     from p2pfl.trial.folder import trial_folder
@@ -381,7 +397,7 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
             say(f"trial {name}")
             try:
                 results[name], last = _run_trial(
-                    replace(settings, parameters=variant), folder / str(number), debug=debug
+                    replace(settings, parameters=variant), folder / str(number), debug=bool(context.obj)
                 )
             except RoundFailed as error:  # Divergence can crash a baseline, whose updates no peer refuses.
                 remarks.append(f"trial {name} failed: {error}")
@@ -397,9 +413,11 @@ def _run_trials(settings: "TrialSettings", grid: dict[str, Any], wanted: Path | 
         if "inputs" in job:
             link(last / job["inputs"], folder / job["inputs"])
         (folder / JOB_FILE).write_text(tomlkit.dumps(job), "utf-8")
+        if lists := trial_lists(last):
+            write_trial_lists(folder, lists)
         write_hints(folder, HintTerms(names=read_hints(last).names, updates=tuple(updates)))
     say("")
-    _show_next(folder, settings, min((result.losing_sites for result in results.values()), key=len))
+    _show_next(context, folder, settings, min((result.losing_sites for result in results.values()), key=len))
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
@@ -446,7 +464,7 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
     )
     if result.fault is not None:
         raise error_for(result.fault)
-    _show_next(folder, settings, result.losing_sites)
+    _show_next(context, folder, settings, result.losing_sites)
 
 
 def _advice_lines(context: typer.Context, result: "Result") -> list[str]:
@@ -483,12 +501,21 @@ def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
             say(f"{'' if place else label:<12}{line}")
 
 
-def _show_next(folder: Path, settings: "TrialSettings", losing_sites: Sequence[str]) -> None:
+def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", losing_sites: Sequence[str]) -> None:
+    from p2pfl.node.disk.inputs_file import trial_lists
+    from p2pfl.node.disk.trial_files import TrialCommand, write_command
     from p2pfl.script.arguments import numbers_in
 
+    can_survey = bool(trial_lists(folder)) and "privacy" not in settings.sections()
+    if can_survey:
+        words = shlex.split(_command_with(context, {"inputs": None}, ()))
+        write_command(folder, TrialCommand(folder=str(Path.cwd()), words=tuple(words)))
     if losing_sites:
         say(f"next: another trial, since training alone is clearly better at {', '.join(losing_sites)}")
         return
+    if can_survey and not settings.further_values:
+        survey = f"p2pfl propose FOLDER --like {quoted(folder)} --survey"
+        say(f"if members may have other classes or categories, first: {survey}")
     weighted = " --weighted MAX" if settings.weighted else ""
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
     if numbers := numbers_in(settings.arguments):

@@ -32,7 +32,7 @@ def parameters(folder: str | Path | None = None, *, job: str | None = None) -> d
         folder, job = folder_and_job(folder, job, "p2pfl.parameters")
         if via():
             with open_link(folder, job) as link:
-                values = link.terms().charter.parameters or {}
+                values = link.terms().parameters
         else:
             values = parameters_of(folder, job or job_to_join(folder))
     _read.update(values)

@@ -33,6 +33,7 @@ from p2pfl.script.role import own_output, own_role
 from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
 from p2pfl.script.sharing.statistics import Member, fitted_for, has_totals, joining
+from p2pfl.script.sharing.survey import answer_survey
 from p2pfl.script.trial.link import open_trial_link
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ def join(
     Raises:
         InvalidConfig: the folder, the charter, the model, `total_steps` or a value of `same` does not fit.
         RoundFailed: the peer has refused an update or ended before the last round, or another rank has failed.
+        SystemExit: with code 0, if the job is a survey and has the script's values.
     """
     if total_steps is not None:
         total_steps = _checked_steps(total_steps)
@@ -175,6 +177,10 @@ def open_session(
     lifetime.begin(member)
     link = lifetime.contexts.enter_context(opening)
     has_summed = lifetime.contexts.enter_context(joining(member))
+    if role is None and (survey := link.terms().survey):
+        answer_survey(link, survey, member)
+        lifetime.close()  # First, or the other ranks would take the exit for a failure.
+        raise SystemExit(0)
     code = code_digests() if compare_code and role is None else {}  # The copies in a trial run one file.
     session = Session(
         link,

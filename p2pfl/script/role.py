@@ -15,6 +15,8 @@ ALONE = "P2PFL_ALONE"
 """The environment variable with the folder of `p2pfl run --alone`, in which a script has an output but no role."""
 SERIES_OUTPUT = "P2PFL_SERIES_OUTPUT"
 """The environment variable with the folder for the files of one job in a series."""
+YES = "P2PFL_YES"
+"""The environment variable that is 1 if a script may send its values to a survey without asking."""
 EVENTS_FILE = "events.jsonl"
 POLL_SECONDS = 0.05
 

@@ -146,7 +146,26 @@ class _VerticalPage(FamilyPage):
         return bool(terms.action == "train" and terms.holder != me)
 
 
-_PAGES = {Family.TRAINING: _TrainingPage(), Family.STUDY: _StudyPage(), Family.VERTICAL: _VerticalPage()}
+class _SurveyPage(FamilyPage):
+    def plain_verdict(self, job: Job[Any]) -> PlainVerdict:
+        return replace(verdict.plain_verdict(job, verdict.ALL_VALUES), is_script=True)
+
+    def result(self, job: JobHandle, person: Person) -> Outcome:
+        return outcomes.of_survey(job.finished())
+
+    def again_fields(self, job: Job[Any], me: str) -> tuple[Field, ...]:
+        return forms.INVITE, forms.NOTE, forms.FEWEST
+
+    def is_harmless_again(self, job: Job[Any]) -> bool:
+        return True  # Its check reads no row.
+
+
+_PAGES = {
+    Family.TRAINING: _TrainingPage(),
+    Family.STUDY: _StudyPage(),
+    Family.VERTICAL: _VerticalPage(),
+    Family.SURVEY: _SurveyPage(),
+}
 
 
 def page_of(kind: str) -> FamilyPage:

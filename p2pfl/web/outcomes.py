@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.gain import Gain
+from p2pfl.core.survey import VALUES_FILE
 from p2pfl.core.terms.shared import EXAMPLES, TOTALS_FILE
+from p2pfl.core.text import printable
 from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
@@ -34,6 +36,8 @@ from p2pfl.node.disk.totals_file import totals_content
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Job, OwnJob
+from p2pfl.node.jobs.survey.files import read_lists
+from p2pfl.node.jobs.survey.job import result_warnings
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.own_result import verdict_text
 from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, NOT_MEASURED, metrics_content, noise_notes
@@ -156,6 +160,13 @@ def outcome_of(job: JobHandle, read_result: Callable[[JobHandle], Outcome], *, c
         passport_text, file, job.consortium.signer, file.find(job.id), exported
     )
     return outcome
+
+
+def of_survey(own_job: OwnJob[Any]) -> Outcome:
+    path = own_job.folder / VALUES_FILE
+    rows = [(printable(name), printable(str(value))) for name, values in read_lists(path).items() for value in values]
+    table = Table("values", "Classes and categories of all members", ("list", "value"), rows)
+    return Outcome(tables=[table], files={path.name: path}, warnings=result_warnings(own_job), exported=[path])
 
 
 def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:

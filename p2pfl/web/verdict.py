@@ -22,6 +22,7 @@ from p2pfl.node.jobs.training.verdict import has_local_bound
 A_MODEL = "a global model"
 A_STATISTICAL_MODEL = "a statistical model of all members' data"
 TOTALS = "totals over all members' data"
+ALL_VALUES = "the classes and categories of all members"
 LEARNED_IN_VERTICAL_JOB = {
     "count": "{holder} will learn how many people you have in common",
     "match": "All members will learn which people you have in common",

@@ -15,6 +15,7 @@ from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
+from p2pfl.core.survey import SurveyCharter
 from p2pfl.core.text import datasets_text, quoted, table_lines, time_text
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
@@ -66,9 +67,10 @@ def command_lines(job: JobHandle, command: str, dataset: str | None = None) -> l
     """Return how a job's script starts: with this command of `p2pfl run --follow`, or by hand if that is empty."""
     if not command:
         charter = job.terms(dataset).charter
-        if not isinstance(charter, Charter) or not charter.is_script:
-            return []
-        return [f"once it is approved, run: p2pfl run SCRIPT --config {quoted(job.consortium.file.home.path)}"]
+        start = f"once it is approved, run: p2pfl run SCRIPT --config {quoted(job.consortium.file.home.path)}"
+        if isinstance(charter, SurveyCharter):
+            return [f"{start} --job {job.id[:SHORT]}"]
+        return [start] if isinstance(charter, Charter) and charter.is_script else []
     lines = [f"your approval starts: {command}"]
     if not is_followed(job.consortium.file.home, dataset or job.dataset()):
         lines.append("p2pfl run --follow is not up now, so the job will wait for it")

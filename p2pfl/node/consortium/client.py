@@ -47,7 +47,7 @@ from p2pfl.node.consortium.job_objects import (
 )
 from p2pfl.node.consortium.job_proposal import JobRequest, propose
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
-from p2pfl.node.consortium.like_trial import names_trial, settings_like
+from p2pfl.node.consortium.like_trial import names_trial, settings_like, survey_like
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.retry_command import command_to_go_on
 from p2pfl.node.consortium.series import SeriesRow, place_of, series_of, series_rows, unanswered
@@ -61,6 +61,7 @@ from p2pfl.node.disk.script_notes import Length, read_note
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE
+from p2pfl.node.disk.trial_files import read_command
 from p2pfl.node.jobs.kind import Checked, Family, Job, Kind, OwnJob, Summary, family_of, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.ending import model_warning
@@ -245,6 +246,7 @@ class Consortium:
         settings: Mapping[str, Any] | None = None,
         like: "str | os.PathLike[str] | JobHandle | None" = None,
         unfinished: bool = False,
+        survey: bool = False,
         **keys: Any,
     ) -> "JobHandle":
         """Propose a job, and approve it for this member.
@@ -264,6 +266,8 @@ class Consortium:
             like: a job that this member has approved, to propose again, or the folder of a trial of `p2pfl run`. The
                 other arguments say what is to differ.
             unfinished: let `continues` be a training job that failed or that you left; its last average is taken.
+            survey: with a trial in `like`, train nothing, but find the union of the members' classes and categories.
+                `JobHandle.result` then has them by the names of their lists. Its only keys are `size` and `lists`.
             **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
                 job on a table has record-level DP (DP-SGD) at `epsilon=3`; give another number, or `epsilon="none"`.
                 `weighted=50_000` weights members by their training examples, of which none has more than that.
@@ -280,16 +284,23 @@ class Consortium:
         named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         arguments = keys | {key: value for key, value in named.items() if value is not None}
         length = None
+        command = None
         if isinstance(like, os.PathLike) or (isinstance(like, str) and names_trial(like)):
             if isinstance(job, str | os.PathLike):
                 raise InvalidConfig(f"--like {like} takes the place of {job}; remove one, and give changes with --set")
             changes = merged(merged(_values_of(job)[0], settings or {}), keys)
-            job = settings_like(
-                Path(like), changes, self.file.charter.security, tell, is_continued=continues is not None
-            )
-            if "parameters" not in changes:  # They may set the epochs.
-                length = read_note(Path(like), Length)
+            if survey:
+                job = survey_like(Path(like), changes)
+                command = read_command(Path(like))
+            else:
+                job = settings_like(
+                    Path(like), changes, self.file.charter.security, tell, is_continued=continues is not None
+                )
+                if "parameters" not in changes:  # They may set the epochs.
+                    length = read_note(Path(like), Length)
             like = None
+        elif survey:
+            raise InvalidConfig("--survey takes the names of its lists from a trial; add --like and the trial's folder")
         common, of_kind, folder_of_files = _job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = JobRequest(
@@ -298,6 +309,7 @@ class Consortium:
             continues=earlier,
             unfinished=unfinished,
             length=length,
+            command=command,
             options=options or {},
             **dict(common),
         )
@@ -585,7 +597,7 @@ class JobHandle:
         return finished_job(file, job, or_unfinished=True) if is_unfinished(file, job) else None
 
     def result(self, *, unfinished: bool = False) -> Any:
-        """Return the result of a job that is done: the global model, or a study's answer; see `finished`.
+        """Return the result of a job that is done: a global model, an answer or a survey's lists; see `finished`.
 
         With `unfinished`, a training job that failed or that you left gives its last average, and warns of its round.
         It also warns of what is wrong with this member's table, and of what `participation` warns of; and if the
@@ -783,6 +795,7 @@ def _request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) -
         dataset=changes.dataset or (approval.dataset if folder.uses_dataset else None),
         options={**options, **changes.options},
         like=original.id,
+        command=read_command(folder.path),
     )
 
 

@@ -11,6 +11,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, Refuse
+from p2pfl.core.survey import SurveyCharter
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.dataset_names import other_budgets
@@ -116,7 +117,8 @@ def other_name(job: JobEntries, dataset: str) -> str:
 
 def reads_own_data(file: LedgerFile, job: Job[Any], named_dataset: str | None) -> bool:
     """Return whether a job's data is unknown to the peer: a script reads it, and the operator has named no dataset."""
-    if named_dataset or not isinstance(job.charter, Charter) or not job.charter.is_script:
+    has_script = isinstance(job.charter, SurveyCharter) or (isinstance(job.charter, Charter) and job.charter.is_script)
+    if named_dataset or not has_script:
         return False
     earlier = last_approval(file, job.continues, file.me)
     return earlier is None or not JobFolder.of(file.home, earlier.job).uses_dataset

@@ -18,6 +18,7 @@ from p2pfl.node.consortium.script_runs import follower_file
 from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, exclusive, is_held, write_atomic
+from p2pfl.node.jobs.kind import Family, family_of
 
 
 def dataset_to_follow(file: LedgerFile, named: str | None) -> str:
@@ -52,6 +53,8 @@ def needs_start_by_hand(home: Home, view: JobView) -> bool:
     """Return whether a job waits for a script that no follower will start."""
     if view.step is None or not view.step.lacks_script:
         return False
+    if family_of(view.kind) is Family.SURVEY:
+        return True
     return bool(view.passed_over) or not is_followed(home, view.datasets.get(home.config.name, ""))
 
 

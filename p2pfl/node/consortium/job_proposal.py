@@ -37,6 +37,7 @@ from p2pfl.node.consortium.script_runs import blocking_jobs
 from p2pfl.node.disk.run_files import JOBS_FOLDER
 from p2pfl.node.disk.script_notes import Length, write_note
 from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
+from p2pfl.node.disk.trial_files import TrialCommand, write_command
 from p2pfl.node.jobs.kind import OwnJob, Request, kind_named
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 
@@ -62,6 +63,7 @@ class JobRequest:
         like: the id of a job whose terms to take; `values` then has only what is to differ.
         unfinished: whether `continues` may be a training that has failed.
         length: that of the proposer's script in a trial. It stays with the proposer.
+        command: that of the trial from which a survey is proposed. It stays with the proposer, too.
     """
 
     kind: str
@@ -77,6 +79,7 @@ class JobRequest:
     like: str | None = None
     unfinished: bool = False
     length: Length | None = None
+    command: TrialCommand | None = None
 
 
 def propose(
@@ -130,8 +133,7 @@ def propose(
         job = open_job(file, entries, folder)
         _verify_proposal_limits(file, *drafts.values())
         job_with_data = with_own_part(file, job, dataset.name, request.options)
-        if length := request.length or earlier_length(file, job_with_data, request.like):
-            write_note(folder.path, length)
+        _keep_notes(file, request, job_with_data)
         checked = check_for_approval(file, job_with_data, jobs=len(drafts))
         confirm(job_with_data, checked)  # shows the result to the user, and raises if they decline
         for dialect in unconfirmed_dialects(job_with_data):
@@ -163,6 +165,14 @@ def propose(
     return signed[0].id
 
 
+def _keep_notes(file: LedgerFile, request: JobRequest, job: OwnJob[Any]) -> None:
+    """Write what the proposer knows of its script into the job's folder. No other member gets it."""
+    if length := request.length or earlier_length(file, job, request.like):
+        write_note(job.folder, length)
+    if request.command is not None:
+        write_command(job.folder, request.command)
+
+
 def _min_members(request: JobRequest, invited: tuple[str, ...]) -> int:
     fewest = len(invited) if request.min_members is None else request.min_members
     if not 2 <= fewest <= len(invited):
@@ -192,7 +202,7 @@ def _drafts(
     """Draft the terms once, and return a proposal for each variant of the parameters, by its temporary folder."""
     title, terms = _title_and_terms(file, request, kind_request)
     inherited = terms.get("parameters", {})  # from `--like` or `--continue`
-    if inherited and request.values.get("parameters") and terms["training"].get("clip_norm"):
+    if inherited and request.values.get("parameters") and terms.get("training", {}).get("clip_norm"):
         kind_request.tell("WARNING: training.clip_norm may not suit other parameters; choose it anew with --set")
     first = kind_request.files
     if len(variants) > 1:

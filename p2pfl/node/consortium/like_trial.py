@@ -9,6 +9,7 @@ from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
+from p2pfl.core.survey import SIZES, USUAL_SIZE
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
 from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.series import combinations
@@ -16,8 +17,10 @@ from p2pfl.core.terms.training import without_monitor
 from p2pfl.core.text import printable
 from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+from p2pfl.node.disk.inputs_file import trial_lists
 from p2pfl.node.disk.store import read_text
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
+from p2pfl.node.jobs.survey.entries import entries_in, size_for
 
 _ON_METRICS = "metrics: "
 """Leads a trial's notes on how members can get metrics over all sites."""
@@ -52,9 +55,7 @@ def settings_like(
         InvalidConfig: the folder is no trial's; the trial was weighted and the changes give no new bound; or they add
             DP-SGD and name no other initial weights.
     """
-    path = trial / JOB_FILE
-    if not path.is_file():
-        raise InvalidConfig(f"--like {trial}: there is no {path}; name the folder of p2pfl run SCRIPT, or a job's id")
+    path = _job_file_of(trial)
     values = _settings_in(path)
     training = _table(changes, "training")
     is_evaluation = training.get("rounds") == 0
@@ -102,6 +103,34 @@ def settings_like(
     _tell_of_metrics(trial, changes, tell)
     has_other_parameters = combinations(values.get("parameters", {})) != tried_parameters
     return _with_clip_norm(values, trial, tried, tell, has_other_parameters=has_other_parameters)
+
+
+def survey_like(trial: Path, changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a survey of a trial's lists, with these changes. They have none of its values.
+
+    Raises:
+        InvalidConfig: the folder is no trial's, or its script has no list to survey.
+    """
+    tried = _settings_in(_job_file_of(trial))
+    lists = trial_lists(trial)
+    if not lists:
+        raise InvalidConfig(
+            f"--survey: the script of {trial} takes no classes or categories from its data; leave it out, or call "
+            "p2pfl.union or p2pfl.fit in the script, and run the trial again"
+        )
+    if _has_dp_sgd(tried):
+        raise InvalidConfig(f"--survey: {trial} has DP, which does not cover a survey; write the lists into the script")
+    # The others' values are unknown, so leave room for three times as many.
+    size = max(USUAL_SIZE, size_for(4 * entries_in(lists)) or SIZES[-1])
+    parameters = combinations(tried.get("parameters", {}))[0]
+    return merged({"kind": "survey", "lists": list(lists), "size": size, "parameters": parameters}, changes)
+
+
+def _job_file_of(trial: Path) -> Path:
+    path = trial / JOB_FILE
+    if not path.is_file():
+        raise InvalidConfig(f"--like {trial}: there is no {path}; name the folder of p2pfl run SCRIPT, or a job's id")
+    return path
 
 
 def _tell_of_metrics(trial: Path, changes: Mapping[str, Any], tell: Callable[[str], None]) -> None:

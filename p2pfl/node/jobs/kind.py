@@ -69,6 +69,7 @@ class Family(Enum):
     TRAINING = "training"
     STUDY = "study"
     VERTICAL = "vertical job"
+    SURVEY = "survey"
 
 
 @dataclass(frozen=True)
@@ -550,6 +551,7 @@ class _Entry(NamedTuple):
 
 _KINDS = {
     "training": _Entry(Family.TRAINING, "p2pfl.node.jobs.training.job"),
+    "survey": _Entry(Family.SURVEY, "p2pfl.node.jobs.survey.job"),
     "vertical": _Entry(Family.VERTICAL, "p2pfl.vertical.job.kind"),
     **dict.fromkeys(_STUDIES, _Entry(Family.STUDY, "p2pfl.studies.job.kind")),
 }

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, End, Refuse
+from p2pfl.core.survey import VALUES_FILE
 from p2pfl.gossip.consortium.duties import next_duty
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS
@@ -30,7 +31,7 @@ from p2pfl.node.jobs.kind import Family, family_of
 MARK_FILE = "expires"
 """`retention.py` puts this file into a job's folder when it warns the operator that the job will soon be cleaned."""
 REMOVED = {
-    "answer": ("answer", "endings", "chain.txt", "draws.secret"),
+    "answer": ("answer", "endings", "chain.txt", "draws.secret", VALUES_FILE),
     "model and checkpoints": ("run", "received.safetensors", "script.state", "peer.toml"),
     "joint model and report": ("model.json", "report.json", "run.json", "held-out.npz"),
     "counts for monitoring": ("reference.json", "accepted.json", "scored"),

@@ -95,6 +95,8 @@ class Listing:
 
     @classmethod
     def of_job(cls, terms: Terms) -> "Listing":
+        if terms.survey:
+            return cls.of_survey(terms.person)
         charter = terms.charter
         return cls(
             *_parsed(terms.inputs),

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.survey import SurveyCharter
 from p2pfl.core.terms.series import Parameters
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
@@ -14,6 +15,7 @@ from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.jobs.kind import Family, family_of
 
 
 def waiting_job(folder: Path) -> str | None:
@@ -66,7 +68,8 @@ def job_to_try(folder: Path) -> str | None:
     """
     consortium = Consortium(folder)
     views = [view for view in consortium.views() if consortium.name in view.invited]
-    jobs = _one_of_each_series(consortium, _open_script_jobs(consortium))
+    trainings = [view for view in _open_script_jobs(consortium) if not _is_survey(view)]
+    jobs = _one_of_each_series(consortium, trainings)
     if len(jobs) > 1:
         raise InvalidConfig(f"the jobs {', '.join(job[:8] for job in jobs)} all need a script; choose one with --job")
     if jobs:
@@ -88,7 +91,7 @@ def parameters_of(folder: Path, job: str | None) -> Parameters:
         charter = load_any_charter(open_home(folder).charter_path)
     else:
         charter = LastingConsortium(folder).job(job).terms().charter
-    return dict(charter.parameters or {}) if isinstance(charter, Charter) else {}
+    return dict(charter.parameters or {}) if isinstance(charter, Charter | SurveyCharter) else {}
 
 
 def _one_of_each_series(consortium: Consortium, views: list[JobView]) -> list[str]:
@@ -107,10 +110,15 @@ def _one_of_each_series(consortium: Consortium, views: list[JobView]) -> list[st
 
 def _open_script_jobs(consortium: Consortium) -> list[JobView]:
     views = [view for view in consortium.views() if view.state.is_open and consortium.name in view.invited]
-    return [view for view in views if needs_script(consortium.job(view.id))]
+    return [view for view in views if _is_survey(view) or needs_script(consortium.job(view.id))]
+
+
+def _is_survey(view: JobView) -> bool:
+    return family_of(view.kind) is Family.SURVEY
 
 
 def needs_script(job: JobHandle) -> bool:
+    """Return whether a job is a script's training. A survey is none: a person has to see what it would send."""
     try:
         return is_for_scripts(job.terms().charter)
     except InvalidConfig:  # Another job's missing or wrong terms must not keep this one from running.

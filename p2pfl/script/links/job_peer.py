@@ -5,8 +5,8 @@ import sys
 import time
 from pathlib import Path
 
-from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.survey import SurveyCharter
 from p2pfl.core.text import elapsed_text, quoted, time_text
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -17,11 +17,13 @@ from p2pfl.node.disk.installation import via_setting
 from p2pfl.node.disk.locks import Host, other_host, this_host
 from p2pfl.node.disk.own_statistics import carry_statistics
 from p2pfl.node.disk.run_files import RUN_FOLDER, SOCKET_FILE
-from p2pfl.node.disk.shared_values import TOTALS
+from p2pfl.node.disk.shared_values import TOTALS, Values
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_shared import link_warning
 from p2pfl.node.jobs.training.participation import Participation
 from p2pfl.node.jobs.training.script.channel import Channel, connect
+from p2pfl.script.links.job_choice import is_for_scripts
+from p2pfl.script.links.survey_link import send_to_survey
 from p2pfl.script.links.transfer_lines import TransferLines
 
 POLL_SECONDS = 0.2
@@ -45,11 +47,13 @@ class JobPeer:
         self._consortium = LastingConsortium(self._folder)
         self._job = handle = self._consortium.job(job)
         charter = handle.terms().charter
-        if not isinstance(charter, Charter) or not charter.is_script:
+        self.survey = charter if isinstance(charter, SurveyCharter) else None
+        """The job's charter if it is a survey, which has no socket and takes only `send_to_survey`."""
+        if self.survey is None and not is_for_scripts(charter):
             raise InvalidConfig(
                 f'job {job} needs no script; propose a training job with task = "script" for p2pfl.join'
             )
-        self._absent_seconds = charter.deadlines.absent
+        self._absent_seconds = None if self.survey else charter.deadlines.absent
         self._has_seen_peer = False
         self._has_named_host = False
         transfers = TransferLines("p2pfl.join")
@@ -65,6 +69,11 @@ class JobPeer:
             transfers.show(view.transfers)
             time.sleep(POLL_SECONDS)
         own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
+        self._own_job = own_job
+        if self.survey:
+            self.person = own_job.dataset.person_column()
+            self._home = Home(own_job.folder, own_job.home.config, run=own_job.folder / RUN_FOLDER)
+            return
         self._home = home_of(own_job)
         self._charter = own_job.charter
         self.is_continued = own_job.continues is not None
@@ -75,6 +84,9 @@ class JobPeer:
     def home(self) -> Home:
         """Return the job's folder and settings, in the form that a member's own folder has."""
         return self._home
+
+    def send_to_survey(self, values: Values) -> None:
+        send_to_survey(self._job, self._own_job, values)
 
     def connect(self) -> Channel | None:
         """Return a connection to the job's process; None if the job is done.

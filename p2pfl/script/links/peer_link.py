@@ -14,6 +14,8 @@ from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.survey import SurveyCharter
+from p2pfl.core.terms.series import Parameters
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.node.disk.charter_file import parse_charter
@@ -97,6 +99,8 @@ class Terms:
             script, since a correction amid the job may not fit what it has stored.
         fault: once the job is done, the fields of its `result_fault`; empty if it has none.
         is_continued: whether the job begins with the model of an earlier one.
+        survey_text: the charter as JSON if the job is a survey. It then has no other terms, but for `person`.
+        person: in a survey, the column that the member's dataset names as its persons.
     """
 
     charter_text: str
@@ -110,11 +114,23 @@ class Terms:
     only_warns: bool = False
     fault: list[str] = field(default_factory=list)
     is_continued: bool = False
+    survey_text: str = ""
+    person: str | None = None
 
     @property
     def has_trained_model(self) -> bool:
         """Whether the job continues or evaluates a model, which needs the inputs that it was trained with."""
         return self.is_continued or not self.charter.training.rounds
+
+    @cached_property
+    def survey(self) -> SurveyCharter | None:
+        """The charter if the job is a survey, which has no `charter`; else None."""
+        return SurveyCharter.model_validate_json(self.survey_text) if self.survey_text else None
+
+    @property
+    def parameters(self) -> Parameters:
+        """The job's values of `--param`."""
+        return (self.survey or self.charter).parameters or {}
 
     @cached_property
     def charter(self) -> Charter:
@@ -287,6 +303,8 @@ class PeerLink:
         Raises:
             InvalidConfig: the charter or its initial model cannot be read.
         """
+        if isinstance(self._peer, JobPeer) and self._peer.survey:
+            return Terms("", "", {}, [], survey_text=self._peer.survey.model_dump_json(), person=self._peer.person)
         home = self._peer.home()
         terms = read_terms(home.charter_path)
         fault = result_fault(home.run_path, terms.charter) if self._is_done else None
@@ -301,6 +319,9 @@ class PeerLink:
             InvalidConfig: the values are not those of the job's list, or have changed.
             RoundFailed: a member is missing.
         """
+        if isinstance(self._peer, JobPeer) and self._peer.survey:
+            self._peer.send_to_survey(values)
+            return {}
         charter = self.terms().charter
         values = statistics_for(charter, values)  # The peer may take long to come.
         check_zeros(charter, values, self._run if own_role() is None else None)

@@ -2,13 +2,14 @@
 
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import Lists
 from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.inputs.listing import AFTER_JOIN, Listing, fittings_in, is_transformer
@@ -201,6 +202,12 @@ def fitted_for(member: Member) -> list[Any]:
     return _fitted.get(member, [])
 
 
+def surveyed_lists(member: Member, names: Collection[str]) -> Lists:
+    """Return what the script's calls so far contribute to a survey of these lists. Raises as `contributions` does."""
+    _, listing = _listings.pop(member, (None, None))
+    return listing.contributions(names) if listing is not None and listing.is_survey else {}
+
+
 def has_totals(member: Member) -> bool:
     """Return whether `secure_sum` has returned numbers to the script, and not only transformers."""
     return member in _with_numbers
@@ -230,7 +237,9 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
         return trial_sum(member, own)
     with _link_for(member, job) as link:
         terms = _terms_of(link)
-        verify_received(terms.charter.parameters, CALLER)
+        verify_received(terms.parameters, CALLER)
+        if terms.survey:
+            return own
         if terms.inputs and member not in _listings:  # A later link would stop a waiting peer.
             _listings[member] = job, Listing.of_job(terms)
         return link.secure_sum(own)

@@ -34,7 +34,7 @@ def check_sharing(job: OwnJob[Charter]) -> tuple[str, ...]:
     for each in reversed(others):
         if (key := (each.may_shrink, *each.datasets)) not in comparable and _may_have_same_sums(each, shared):
             comparable[key] = each
-    exposures = _exposure_warnings(job, list(comparable.values()), job.charter.averaging.colluders)
+    exposures = exposure_warnings(job, list(comparable.values()), job.charter.averaging.colluders)
     warnings = (*exposures, *_repetition_warnings(shared, others if comparable else ()))
     if unlinked:
         warnings += (unlinked,)
@@ -104,7 +104,7 @@ def study_warnings(job: OwnJob[Any], colluders: int) -> tuple[str, ...]:
             before = _shared_in(each) if family_of(each.kind) is Family.TRAINING else None
             if before is not None and before.sums_statistics:
                 summing.append(each)
-    return _exposure_warnings(job, summing, colluders)
+    return exposure_warnings(job, summing, colluders)
 
 
 def unchecked_warning(continued: str, what: str) -> str:
@@ -154,7 +154,10 @@ def _may_have_same_sums(earlier: EarlierJob, shared: SharedTerms) -> bool:
     return (shared.sums_statistics and before.sums_statistics) or bool(shared.metrics and before.metrics)
 
 
-def _exposure_warnings(job: OwnJob[Any], comparable: list[EarlierJob], colluders: int) -> tuple[str, ...]:
+def exposure_warnings(
+    job: OwnJob[Any], comparable: list[EarlierJob], colluders: int, what: str = "statistics or metrics"
+) -> tuple[str, ...]:
+    """Warn if this job's totals, less those of `comparable` jobs, can show `what` one member has put into them."""
     # A script reads what it likes, so the names of datasets do not tell which jobs had the same rows.
     members = frozenset(job.charter.names())
     groups = {frozenset(each.datasets) for each in comparable if not members.isdisjoint(each.datasets)}
@@ -162,8 +165,8 @@ def _exposure_warnings(job: OwnJob[Any], comparable: list[EarlierJob], colluders
     # Each member knows its own values, also if the proposer assumes no colluder.
     if others and (exposed := sorted(isolated_members([*others, members], max(1, colluders)))):
         return (
-            f"the totals of this job, less those of earlier jobs with other members, can show the own statistics or "
-            f"metrics of {', '.join(exposed)}; to prevent that, the members of both must use other rows than before",
+            f"the totals of this job, less those of earlier jobs with other members, can show the own {what} "
+            f"of {', '.join(exposed)}; to prevent that, the members of both must use other rows than before",
         )
     if groups and job.min_members < len(members):
         return ("if this job starts without a member, its totals less an earlier job's can show that member's values",)

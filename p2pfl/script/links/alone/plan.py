@@ -69,7 +69,7 @@ def plan_for(consortium: Consortium, job: str | None, rounds: int | None) -> Pla
     else:
         opened = consortium.job(job).terms()
         if not is_for_scripts(opened.charter):
-            raise InvalidConfig(f"job {job[:8]} needs no script; name one that was proposed with --like TRIAL")
+            raise InvalidConfig(f"job {job[:8]} trains no script; name one that was proposed with --like TRIAL")
         files = opened.files.absolute()
         run = opened.folder / RUN_FOLDER
         person = opened.person
