@@ -9,6 +9,7 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import Judgment, Verdict
+from p2pfl.node.jobs.survey.summary import JUDGMENT
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.studies.catalog import STUDIES
 from p2pfl.studies.noisy.catalog import NOISY
@@ -37,6 +38,7 @@ TRAININGS = {
         "shared": {"metrics": {"loss": {}}},
     },
 }
+SURVEY = "Survey of classes and categories"
 STUDY_ROWS = {
     "DP analytics": [EACH[kind] for kind in NOISY],
     "Exact totals": [
@@ -86,7 +88,7 @@ def section_at(target):
 
 
 def test_the_table_has_every_kind_of_study_and_every_vertical_action():
-    assert ROWS.keys() == {*TRAININGS, *STUDY_ROWS, *VERTICAL_ROWS}
+    assert ROWS.keys() == {*TRAININGS, SURVEY, *STUDY_ROWS, *VERTICAL_ROWS}
     assert {study.kind for row in STUDY_ROWS.values() for study in row} == STUDIES.keys()
     assert {terms["action"] for row in VERTICAL_ROWS.values() for terms in row} == set(get_args(Action))
 
@@ -94,6 +96,10 @@ def test_the_table_has_every_kind_of_study_and_every_vertical_action():
 @pytest.mark.parametrize("job", TRAININGS)
 def test_the_verdict_of_a_training(job):
     assert judge_training(Charter.model_validate(TRAININGS[job])).verdict == VERDICTS[ROWS[job][1]]
+
+
+def test_the_verdict_of_a_survey():
+    assert JUDGMENT.verdict == VERDICTS[ROWS[SURVEY][1]]
 
 
 @pytest.mark.parametrize("job", STUDY_ROWS)

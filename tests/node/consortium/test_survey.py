@@ -12,12 +12,14 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.survey import lists_content
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.consortium.followed_commands import command_of, following
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.policies import policy_for
 from p2pfl.node.disk.inputs_file import write_trial_lists
 from p2pfl.node.disk.trial_files import TrialCommand, write_command
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.survey.files import hand_over, own_values
 from p2pfl.node.jobs.survey.run import own_table, union_of
+from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT
 from p2pfl.node.upkeep.cleaning import all_leftovers, remove
 from p2pfl.script.links.job_choice import job_to_try, needs_script, waiting_job
 from p2pfl.web.language import reword
@@ -134,12 +136,14 @@ def test_a_dataset_with_a_privacy_budget_refuses_it(banks):
         banks["bank-a"].propose(SURVEY)
 
 
-def test_a_person_starts_its_script_and_no_follower(banks):
+def test_a_person_starts_its_script_and_no_follower(banks, p2pfl):
     folder = banks.folders["bank-b"]
     with following(banks["bank-b"].file.home, "loans", "python train.py"):
         job = banks["bank-b"].job(in_force(banks).id)
         assert not needs_script(job)
         assert not command_of(job)
+        JobFolder(job.in_force().folder).progress(WAITS_FOR_SCRIPT)
+        assert f"next: p2pfl run SCRIPT --config {folder} --job {job.id[:8]}" in p2pfl("jobs", folder, job.id)
     assert waiting_job(folder) == job.id
     with pytest.raises(InvalidConfig, match="--alone needs a job's settings"):
         job_to_try(folder)
