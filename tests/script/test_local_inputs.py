@@ -12,10 +12,10 @@ from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
 from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.feature_selection import SelectFromModel, VarianceThreshold
-from sklearn.impute import SimpleImputer
+from sklearn.impute import KNNImputer, SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import LabelEncoder, Normalizer, OneHotEncoder, StandardScaler
+from sklearn.preprocessing import LabelEncoder, Normalizer, OneHotEncoder, StandardScaler, TargetEncoder
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
@@ -66,6 +66,8 @@ def warnings_with(held, model, peer=None, **options):
         (lambda: {"product": LabelEncoder().fit(["card"])}, "LabelEncoder"),
         (lambda: make_pipeline(Normalizer(), SimpleImputer()).fit(numbers()), "SimpleImputer"),
         (lambda: make_column_transformer((make_pipeline(OneHotEncoder()), ["product"])).fit(loans()), "OneHotEncoder"),
+        (lambda: KNNImputer().fit(numbers()), "KNNImputer"),
+        (lambda: TargetEncoder().fit(loans()[["product"]], numbers(1)[:, 0] / 7), "TargetEncoder"),
         (lambda: DataLoader(Rows()), "StandardScaler"),
         (lambda: (pd.get_dummies(loans()), StandardScaler().fit(numbers())), "StandardScaler"),
     ],

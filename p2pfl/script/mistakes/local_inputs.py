@@ -55,7 +55,7 @@ def own_transformer(held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], s
     agreed.update(_leaves([_fitted_values(each) for each in shared if _is_of_sklearn(each)]))
     for each, mistake in own:
         values = [leaves for array in _fitted_values(each.value) if (leaves := set(_leaves(array)))]
-        is_agreed = not values or any(leaves <= agreed for leaves in values)
+        is_agreed = any(leaves <= agreed for leaves in values)
         if not (is_agreed or any(each.value is part for part in shared) or _is_for_personal_layer(each, sizes)):
             return mistake.format(kind=type(each.value).__name__, name=each.path[0])
     return None
@@ -68,7 +68,8 @@ def _is_of_sklearn(value: Any) -> bool:
 def _is_for_personal_layer(encoder: Held, sizes: Sizes) -> bool:
     """Return whether it numbers the rows of a personal table, or the outputs of a personal head."""
     state = vars(encoder.value)
-    counts = [len(state["classes_"])] if "classes_" in state else [len(each) for each in state.get("categories_", ())]
+    lists = state.get("categories_") or [state.get("classes_", ())]
+    counts = [len(each) for each in lists]
     if len(counts) != 1:
         return False
     (count,) = counts
