@@ -19,6 +19,8 @@ _MAX_OBJECTS = 20_000
 _MAX_ITEMS = 64
 """Of a list or dict. A long one holds data, and a dict with an encoder for each column shows in its first items."""
 _MAX_DEPTH = 8
+_PLAIN = frozenset((str, bytes, int, float, bool, type(None)))
+"""As items of lists and dicts, these are data."""
 _OPENED = ("sklearn.pipeline", "sklearn.compose", "torch.utils.data")
 
 
@@ -61,7 +63,7 @@ def walk(scopes: Iterable[Mapping[str, Any]]) -> Iterator[Held]:
             continue
         seen.add(id(held.value))
         yield held
-        if depth < _MAX_DEPTH:
+        if depth < _MAX_DEPTH and len(seen) + len(waiting) < _MAX_OBJECTS:
             waiting.extend((part, depth + 1) for part in _parts_of(held))
 
 
@@ -107,7 +109,7 @@ def _parts_of(held: Held) -> list[Held]:
     kind = type(held.value)
     if issubclass(kind, dict) or kind in (list, tuple):
         items = dict.values(held.value) if issubclass(kind, dict) else held.value
-        return [Held(held.path, item, is_item=True) for item in islice(items, _MAX_ITEMS)]
+        return [Held(held.path, item, is_item=True) for item in islice(items, _MAX_ITEMS) if type(item) not in _PLAIN]
     module = str(kind.__module__)
     is_own = module == "__main__" or not is_library(getattr(sys.modules.get(module), "__file__", None) or "<frozen")
     if is_own or module.startswith(_OPENED):
