@@ -16,7 +16,7 @@ from p2pfl.core.terms.hints import HintTerms, TrialUpdate
 from p2pfl.script import joined
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.hints.names import digests_for_job, names_in
-from p2pfl.script.hints.sizes import sizes_of
+from p2pfl.script.model.sizes import sizes_of
 from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.variables import walk
 from p2pfl.script.warning import ScriptWarning

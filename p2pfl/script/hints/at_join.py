@@ -8,9 +8,9 @@ from p2pfl.core.charter import Charter
 from p2pfl.script.hints.columns import has_numbers_for, input_frames
 from p2pfl.script.hints.names import digests_for_job, names_in
 from p2pfl.script.hints.same_names import other_names
-from p2pfl.script.hints.sizes import Sizes, sizes_of
 from p2pfl.script.hints.source import hints_for
 from p2pfl.script.mistakes.local_inputs import ADVICE_UNDER_DP, OWN_TABLE, own_transformer
+from p2pfl.script.model.sizes import Sizes, sizes_of
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_role
 from p2pfl.script.stops import stop

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from p2pfl.core.terms.hints import MAX_VARIABLES, VARIABLE
 from p2pfl.script.hints.columns import gives_inputs, is_frame, selects_inputs
-from p2pfl.script.hints.sizes import FEWEST_ROWS, SPARE_ROWS, Layer, Sizes, shares_word, table_for
+from p2pfl.script.model.sizes import FEWEST_ROWS, SPARE_ROWS, Layer, Sizes, shares_word, table_for
 from p2pfl.script.variables import Held, attributes_of, is_a, walk
 
 Kind = Literal["dataset", "classes", "rows", "columns"]

@@ -6,7 +6,7 @@ from itertools import islice
 
 from p2pfl.core.text import printable
 from p2pfl.script.hints.names import Names
-from p2pfl.script.hints.sizes import table_remedy
+from p2pfl.script.model.sizes import table_remedy
 from p2pfl.script.warning import Mistake
 
 OTHER_CLASSES = Mistake(

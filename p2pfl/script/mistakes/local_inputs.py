@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.script.hints.sizes import Sizes, table_for
+from p2pfl.script.model.sizes import Sizes, table_for
 from p2pfl.script.variables import Held, walk
 from p2pfl.script.warning import Mistake
 
