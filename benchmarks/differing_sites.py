@@ -38,7 +38,7 @@ TRAINING_ROWS = {"north": 2500, "south": 1500, "east": 600}
 TEST_ROWS = 2000
 CODES = [f"D{number:03}" for number in range(160)]
 WORDS = [f"w{number}" for number in range(2000)]
-RATES = {"folders": 0.3, "codes": 2.0, "text": 4.0}
+RATES = {"folders": 0.3, "codes": 2.0, "text": 16.0}
 Rows = tuple[torch.Tensor, torch.Tensor]
 
 

@@ -24,22 +24,32 @@ _THING = re.compile(
 
 def verify_no_id(column: str, rows: Mapping[Any, int], what: str, caller: str, *, is_written: bool = False) -> None:
     """Raise `InvalidConfig` if the values, which `rows` counts, may be ids. `is_written` if the script lists them."""
-    total = sum(rows.values())
-    if _are_mostly_single(rows):
+    if are_mostly_single(rows):
         advice = "leave it out, or encode it by a public list without p2pfl"
-        if total == len(rows):
+        if not is_written:
+            advice = "leave it out; if it is none, give persons=, and let an encoder tolerate unknown values"
+        if sum(rows.values()) == len(rows):
             advice = f"give a value for each row in place of unique(); if you have, {advice}"
-    elif len(rows) >= MANY_VALUES and _is_named_as_id(column, is_written=is_written):
-        advice = "leave it out, or if only its name suggests persons, give it another name"
-    else:
-        return
-    raise InvalidConfig(
-        f"{caller}: {what} has {len(rows):,} values in {total:,} rows, like an id, and all members would see them; "
-        f"{advice}"
+        raise _like_an_id(rows, what, caller, advice)
+    verify_name(column, rows, what, caller, is_written=is_written)
+
+
+def verify_name(column: str, rows: Mapping[Any, int], what: str, caller: str, *, is_written: bool = False) -> None:
+    """Raise `InvalidConfig` if a column of many values is named like one of ids."""
+    if len(rows) >= MANY_VALUES and _is_named_as_id(column, is_written=is_written):
+        raise _like_an_id(
+            rows, what, caller, "leave it out, or if only its name suggests persons, give it another name"
+        )
+
+
+def _like_an_id(rows: Mapping[Any, int], what: str, caller: str, advice: str) -> InvalidConfig:
+    return InvalidConfig(
+        f"{caller}: {what} has {len(rows):,} values in {sum(rows.values()):,} rows, like an id, and all members would "
+        f"see them; {advice}"
     )
 
 
-def _are_mostly_single(rows: Mapping[Any, int]) -> bool:
+def are_mostly_single(rows: Mapping[Any, int]) -> bool:
     total = sum(rows.values())
     if len(rows) < MANY_VALUES:
         return len(rows) >= FEW_ROWS and len(rows) > total / 2

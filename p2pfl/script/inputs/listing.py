@@ -214,7 +214,7 @@ class Listing:
             raise InvalidConfig(AFTER_JOIN.format(caller=own.caller))
         self.own_lists.setdefault(own.name, own)
         if self.role is not None and (self._is_author or self.has_own_values):
-            values = own.contributed()
+            values = own.contributed(is_first=self._is_author)
             needed = own.rows.keys() - values if own.is_strict else set()
             if self._is_author:  # The list says whether the first site has any gap.
                 needed -= {GAP}
@@ -236,7 +236,7 @@ class Listing:
     def drafted_categories(self, own: OwnList) -> Categories:
         """Return what the job lists: the values that this script contributes, and the `further` ones."""
         others = own.among(self.further)
-        contributed = own.contributed()
+        contributed = own.contributed(is_first=True)
         own.stop_for_rare({*others, GAP})
         values = list({*contributed, *others} - {GAP})
         verify_listable(values, own.what, own.caller)

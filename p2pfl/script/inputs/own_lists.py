@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import FEW_ROWS, MAX_CATEGORIES, MAX_TEXT, Lists
-from p2pfl.script.inputs.ids import MANY_VALUES, verify_no_id
+from p2pfl.script.inputs.ids import MANY_VALUES, are_mostly_single, verify_name, verify_no_id
 from p2pfl.script.stops import allowed_kinds, stop
 from p2pfl.script.variables import held_objects
 from p2pfl.script.warning import Mistake, some, warn
@@ -22,6 +22,8 @@ MAX_WRITTEN = 100
 """A longer list without repeats may be a column of record numbers. A guess."""
 GAP = None
 """Stands for a missing value among a list's values."""
+_DISTINCT_SHARE = 0.9
+"""A column with more values per row is one of ids at any site. A guess."""
 _GAP_TEXT = "nan"
 _OTHERS = " (gaps and decimals)"
 """Ends the name of a column's second list, which has as text what is neither a string nor a whole number."""
@@ -90,9 +92,26 @@ class OwnList:
         holders = self.rows if self.persons is None else self.persons
         return set() if self.is_written else {value for value, count in holders.items() if count < FEW_ROWS}
 
-    def contributed(self) -> set[Any]:
-        """Return the values that others may see. Raises `InvalidConfig` if they are ids, or too many."""
+    @property
+    def may_be_ids(self) -> bool:
+        """Whether most rows have a rare value, as with ids, but also with the codes of a small site."""
+        return not self.is_written and self.persons is None and are_mostly_single(self._counts)
+
+    @property
+    def _counts(self) -> dict[Any, int]:
+        return {value: count for value, count in self.rows.items() if value is not GAP}
+
+    def contributed(self, *, is_first: bool = False) -> set[Any]:
+        """Return the values that others may see. `is_first` at a trial's first site, which chooses the columns.
+
+        Raises:
+            InvalidConfig: they are ids, or too many.
+        """
         values = self._guarded_values
+        if self.may_be_ids:
+            if is_first or len(values) > _DISTINCT_SHARE * sum(self._counts.values()):
+                verify_no_id(self.column, self._counts, self.what, self.caller)
+            return self.rows.keys() - values - self.rare
         withheld = set() if self.is_strict and RARE.kind in allowed_kinds() else self.rare
         if len(values - withheld) > MAX_CATEGORIES:
             raise InvalidConfig(
@@ -144,8 +163,10 @@ class OwnList:
         values = set(self.values)
         if self.is_written:
             self._check_origin(values)
+        elif self.is_strict:
+            verify_no_id(self.column, self._counts, self.what, self.caller)
         else:
-            verify_no_id(self.column, {value: self.rows[value] for value in values}, self.what, self.caller)
+            verify_name(self.column, self._counts, self.what, self.caller)
         return values
 
     def _check_origin(self, values: set[Any]) -> None:

@@ -46,6 +46,10 @@ def check_unlisted(
         advice = _NEW_JOB
     elif is_chosen:
         advice = "have the job proposed from a trial with all values in categories="
+    elif frequent_share and own.may_be_ids:
+        advice = (
+            f"most rows have a rare value there, as with ids, so this site lists none; give persons=, and {_SURVEY}"
+        )
     elif frequent_share:
         advice = _SURVEY
     elif own.is_strict:

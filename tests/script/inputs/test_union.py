@@ -57,6 +57,16 @@ def test_where_persons_are_named_a_value_needs_five_of_them():
         surveyed(lambda: p2pfl.union(rows["item"]), "who")
 
 
+def test_a_small_site_with_many_codes_contributes_none_unless_it_names_persons(tmp_path):
+    codes = column("code", common=30, own=9, **{f"D{number}": 2 for number in range(30)})
+    assert surveyed(lambda: p2pfl.union(codes)) == {"code": []}
+    assert surveyed(lambda: p2pfl.union(codes, persons=codes.index)) == {"code": ["common", "own"]}
+    with first_copy(tmp_path):
+        p2pfl.union(column("code", common=9))
+    with member_of(tmp_path), pytest.raises(ScriptStopped, match=r"'own'.*give persons="):
+        p2pfl.union(codes)
+
+
 def test_a_short_list_and_a_dataset_s_classes_count_as_written():
     dataset = Folders(*(f"species {number:03}" for number in range(300)))
     lists = surveyed(lambda: (p2pfl.union(["b", "a"]), p2pfl.union(dataset.classes)))
