@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from p2pfl.script.callbacks.lightning import LightningCallback as LightningCallback
     from p2pfl.script.flower import join_flower as join_flower
     from p2pfl.script.inputs.relabel import relabel as relabel
-    from p2pfl.script.inputs.union import union as union
     from p2pfl.script.job_parameters import parameters as parameters
     from p2pfl.script.joined import Joined as Joined
     from p2pfl.script.joined import join as join
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from p2pfl.script.saving import save_model as save_model
     from p2pfl.script.sharing.statistics import fit as fit
     from p2pfl.script.sharing.statistics import secure_sum as secure_sum
+    from p2pfl.script.sharing.union import union as union
     from p2pfl.script.stops import allow as allow
     from p2pfl.script.warning import ScriptWarning as ScriptWarning
 
@@ -78,7 +78,7 @@ _HOMES = {
     "parameters": "p2pfl.script.job_parameters",
     "partition": "p2pfl.script.partitioning",
     "relabel": "p2pfl.script.inputs.relabel",
-    "union": "p2pfl.script.inputs.union",
+    "union": "p2pfl.script.sharing.union",
     "save_model": "p2pfl.script.saving",
     "fit": "p2pfl.script.sharing.statistics",
     "secure_sum": "p2pfl.script.sharing.statistics",

@@ -12,8 +12,8 @@ from torch import nn
 from p2pfl import save_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.inputs_file import trial_lists
+from p2pfl.script import own_results
 from p2pfl.script.frameworks import weights_of
-from p2pfl.script.inputs import own_lists
 from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import match
@@ -72,7 +72,7 @@ def baseline_link(folder, monkeypatch):
 
 
 def test_a_baseline_keeps_its_buffers_and_the_tensors_that_its_own_classes_shape(tmp_path, monkeypatch):
-    monkeypatch.setattr(own_lists, "own_results", {frozenset("abc")})
+    monkeypatch.setattr(own_results, "own_results", {frozenset("abc")})
     link = baseline_link(tmp_path, monkeypatch)
     weights = weights_of(model_with(classes=3, mean=7.0), [])
     link.keep_own(weights)

@@ -1,4 +1,4 @@
-"""`p2pfl.fit`, `union` and `relabel`: inputs and labels that mean the same at all members, by the job's list of inputs.
+"""Inputs and labels that mean the same at all members, by the job's list: the work of `fit`, `union` and `relabel`.
 
 `listing.py` holds that list. `own_lists.py` and `ids.py` decide which of a member's values may enter it, and
 `unlisted.py` what follows if it lacks some.

@@ -93,7 +93,7 @@ def check_categories(
     own: OwnList, feature: Feature, branch: Branch, listed: ListedBranch, tell: Tell, *, is_fixed: bool
 ) -> None:
     """Compare the values that reach an encoder with those that it will know."""
-    known = set(feature.categories or ())
+    known: set[object] = set(feature.categories or ())
     if branch.strategy == "constant":
         takes_gaps = fill_value(branch.imputer, listed.features) in known or (
             feature.has_missing and not feature.is_written

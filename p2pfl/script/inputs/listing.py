@@ -24,11 +24,12 @@ from p2pfl.core.inputs import (
 from p2pfl.node.disk.inputs_file import read_limited, trial_lists
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.training.script.values import Values
-from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, own_results, verify_listable
+from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, verify_listable
 from p2pfl.script.inputs.unlisted import check_unlisted
 from p2pfl.script.links.alone.plan import read_plan
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.model.leaves import is_instance
+from p2pfl.script.own_results import own_results
 from p2pfl.script.role import ALONE, Role
 from p2pfl.script.stops import allowed_kinds
 from p2pfl.script.warning import warn, warn_of_data

@@ -46,8 +46,6 @@ _RARE_WRITTEN = Mistake(
     f"fewer than {FEW_ROWS} rows have {{values}} in {{what}}, and all whom you invite see the job's list",
     "if the script takes its list from your rows, write a public one instead",
 )
-own_results: set[frozenset[Any]] = set()
-"""The lists that `union` and `fit` have made of a baseline's or a survey's own values, in place of the job's."""
 
 
 @dataclass
@@ -211,11 +209,6 @@ class Categories(NamedTuple):
     values: list[Any]
     has_missing: bool
     is_written: bool
-
-
-def has_own_lists() -> bool:
-    """Return whether this script has `own_results`, so that its shapes may differ from the job's."""
-    return bool(own_results)
 
 
 def is_plain_list(values: Any) -> bool:

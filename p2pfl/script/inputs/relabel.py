@@ -9,7 +9,8 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.script.inputs.own_lists import own_results, shown
+from p2pfl.script.inputs.own_lists import shown
+from p2pfl.script.own_results import own_results
 from p2pfl.script.role import own_role
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake

@@ -306,7 +306,7 @@ def _unlike_rows(result: Any) -> list[int]:
     if sparse.issparse(result):
         return list(range(min(_LONE_ROWS, result.shape[0])))
     is_repeated = pd.DataFrame(result[:SAMPLE]).iloc[:, :_LONE_ROWS].astype(str).duplicated()
-    return np.flatnonzero(~is_repeated.to_numpy())[:_LONE_ROWS].tolist()
+    return [int(row) for row in np.flatnonzero(~is_repeated.to_numpy())[:_LONE_ROWS]]
 
 
 def _twice(rows: Any, position: int) -> Any:

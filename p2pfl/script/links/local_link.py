@@ -22,11 +22,11 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.node.jobs.training.script.values import Values, checked_statistics, describe_statistics, metrics_fault
-from p2pfl.script.inputs.own_lists import has_own_lists
 from p2pfl.script.links.peer_link import Load, Move, Terms
 from p2pfl.script.links.tensor_keys import kept_by_baseline
 from p2pfl.script.mistakes.zero_statistics import check_zeros
 from p2pfl.script.model.weights import Weights
+from p2pfl.script.own_results import has_own_lists
 from p2pfl.script.privacy.rules import statistics_for
 
 

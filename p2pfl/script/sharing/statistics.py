@@ -20,7 +20,7 @@ from p2pfl.script.role import ALONE, Role, own_role
 from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
 from p2pfl.script.stops import standing
 from p2pfl.script.trial.link import trial_sum
-from p2pfl.script.warning import hold_records, warn
+from p2pfl.script.warning import Mistake, hold_records, warn
 
 Member = Role | Path
 """For whom a script works: its role in a trial, or a member's resolved folder."""
@@ -139,8 +139,9 @@ def _pooled(
         hold_records()
     has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
     for key, fitting in fittings.items():
+        doubts: list[Mistake] = []
         if listing.is_survey:
-            results[key], doubts = fitting.fitted_alone(), []
+            results[key] = fitting.fitted_alone()
         else:
             results[key], doubts = fitting.fitted(totals, are_carried=listing.carries_totals)
         _fitted.setdefault(member, []).append(results[key])

@@ -17,8 +17,8 @@ from p2pfl.node.jobs.training.own_result import verdict_text
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, local_only, monitor_doubts, table_of
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
-from p2pfl.script.inputs.own_lists import has_own_lists
 from p2pfl.script.links.alone.plan import Plan
+from p2pfl.script.own_results import has_own_lists
 
 
 @dataclass

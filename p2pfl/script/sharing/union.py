@@ -62,10 +62,10 @@ def union(values: Any, *, persons: Any = None, folder: str | Path | None = None,
     if persons is not None:
         own.persons = persons_by_value(cells, persons, len(cells), CALLER)
         own.persons.pop(GAP, None)
-    values = listing.united(own)
+    united = listing.united(own)
     if not is_outside:
-        note_result(values, folder, job)
-    return values
+        note_result(united, folder, job)
+    return united
 
 
 def _cells(values: Any) -> list[Any]:
