@@ -38,7 +38,7 @@ def size_observers(model: nn.Module) -> None:
     layer: Any
     for layer in model.modules():
         children = dict(layer.named_children())
-        quantizer = children.get("weight_fake_quant")
+        quantizer: Any = children.get("weight_fake_quant")
         observer: Any = getattr(quantizer, "activation_post_process", None)
         if not hasattr(observer, "min_val") or observer.min_val.numel():
             continue

@@ -57,12 +57,12 @@ class _Seen(NamedTuple):
     """An object at the end of a round.
 
     Attributes:
-        count: an optimizer's steps, or the sum of a scheduler's counters.
+        steps: an optimizer's steps, or the sum of a scheduler's counters.
         state: the state of an optimizer's first parameter itself, if it has one.
         step: the count in that.
     """
 
-    count: int
+    steps: int
     state: object
     step: float | None
     rates: tuple[float, ...]
@@ -114,7 +114,7 @@ def _look_at(watched: Any, stepped: Sequence[Any]) -> _Seen:
 def _has_gone_on(earlier: _Seen, now: _Seen) -> bool:
     was_reset = now.step is not None and earlier.step is not None and now.step <= earlier.step
     has_state = now.state is not None and now.state is earlier.state and not was_reset
-    return now.count > earlier.count and (has_state or now.rates != earlier.rates)
+    return now.steps > earlier.steps and (has_state or now.rates != earlier.rates)
 
 
 def _steps_and_loads(kind: type) -> bool:
