@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -143,7 +144,7 @@ class TrialLink:
         self._buffers = BufferWatch(terms, {} if role.mode == "federated" else {**inner.initial_model(), **own_buffers})
         role.tell("watched", unchanged=self._buffers.unchanged)
 
-    def count_step(self, optimizer: object, *_: object) -> None:
+    def count_step(self, optimizer: Any, *_: object) -> None:
         """Count a step of any of torch's optimizers."""
         self._steps += 1
         self._round_steps.count(optimizer)
