@@ -268,8 +268,16 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
 # Liars
 
 
+TESTED_ELSEWHERE = (
+    {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
+    | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
+    | {"overflow", "few", "omit", "shun"}
+)
+"""Lies that `test_lies.py` and `tests/gossip/round/` run."""
+
+
 @pytest.mark.long_except("equivocate", "forge", "replay", "two sets")
-@pytest.mark.parametrize("lie", sorted(set(TOLD_IN_A_GROUP) - {"more"}))  # It needs a lost upload.
+@pytest.mark.parametrize("lie", sorted(set(TOLD_IN_A_GROUP) - TESTED_ELSEWHERE - {"more"}))  # It needs a lost upload.
 def test_a_liar_costs_at_most_the_round(lie: str) -> None:
     """Never a second set of survivors, never another sum than the survivors'; `LIARS_OUTCOMES` says what it may cost.
 
