@@ -5,7 +5,7 @@
 Each member has two thirds of the values. Two scripts already wait, and the time runs from the third one's start to its
 end. Scripts use only numpy, so that no import of torch hides the difference. The two jobs take turns, and the ratio is
 the median over the turns. For the growth, one member fills a table and reads the total in this process, with all values
-and with a tenth, each at the smallest size that holds them; these times are processor time.
+and with a tenth, in processor time. Tables have the size that `propose` chooses.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from harness.calibration import report
 import p2pfl
 from p2pfl.core.survey import SurveyTerms
 from p2pfl.demo.consortium import found_consortium, serving, wait_until
-from p2pfl.node.jobs.survey.entries import lists_in, size_for, table_of
+from p2pfl.node.jobs.survey.entries import default_size, lists_in, table_of
 
 MOST_TIME, MOST_GROWTH = 2, 12
 NAMES = ("bank-a", "bank-b", "bank-c")
@@ -42,10 +42,14 @@ for _ in p2pfl.join(model=model):
 """
 
 
+def lists_at(place: int, values: int) -> dict[str, list[Any]]:
+    return {LIST: [f"code {number}" for number in range(values) if number % 3 != place]}
+
+
 def seconds_of(path: Path, peers: list[Any], kind: str, values: int) -> float:
     """Run one job, and return the time from the last script's start to its end."""
     proposer, *others = (p2pfl.Consortium(path / name) for name in NAMES)
-    settings: dict[str, Any] = {"kind": "survey", "lists": [LIST], "size": size_for(values)}
+    settings: dict[str, Any] = {"kind": "survey", "lists": [LIST], "size": default_size(lists_at(0, values))}
     if kind == "sum":
         shared = {"statistics": {"rows": {"type": "int64"}}}
         settings = {"start": str(path / "start.safetensors"), "training": {"rounds": 1}, "shared": shared}
@@ -80,11 +84,11 @@ def seconds_of(path: Path, peers: list[Any], kind: str, values: int) -> float:
 
 
 def processor_seconds(values: int) -> float:
-    terms = SurveyTerms(lists=(LIST,), size=size_for(values) or 0)
-    own: list[Any] = [[f"code {number}" for number in range(values) if number % 3 != place] for place in range(3)]
-    others = sum(table_of({LIST: own[place]}, terms, bytes(32), bytes([place]) * 32) for place in (1, 2))
+    terms = SurveyTerms(lists=(LIST,), size=default_size(lists_at(0, values)))
+    own = [lists_at(place, values) for place in range(3)]
+    others = sum(table_of(own[place], terms, bytes(32), bytes([place]) * 32) for place in (1, 2))
     began = time.process_time()
-    lists_in(others + table_of({LIST: own[0]}, terms, bytes(32), bytes(32)), terms, bytes(32))
+    lists_in(others + table_of(own[0], terms, bytes(32), bytes(32)), terms, bytes(32))
     return time.process_time() - began
 
 
@@ -96,7 +100,7 @@ def main() -> None:
     turns = []
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
         path = Path(folder)
-        found_consortium(path, "aes", dict.fromkeys(NAMES, ("unused", {"x": [0]})))
+        found_consortium(path, "aes", dict.fromkeys(NAMES, ("unused", {"x": ["0"]})))
         (path / "train.py").write_text(SCRIPT)
         p2pfl.save_model({"w": np.zeros(4, np.float32)}, path / "start.safetensors")
         peers = [cleanup.enter_context(serving(path / name)) for name in NAMES]

@@ -9,7 +9,6 @@ from p2pfl.core.algorithm_traits import is_own
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, parse_toml, validate
-from p2pfl.core.survey import SIZES, USUAL_SIZE
 from p2pfl.core.terms import SecurityTerms, TrainingTerms
 from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.series import combinations
@@ -20,7 +19,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.inputs_file import trial_lists
 from p2pfl.node.disk.store import read_text
 from p2pfl.node.disk.trial_files import JOB_FILE, RESULT_FILE, START_FILE
-from p2pfl.node.jobs.survey.entries import entries_in, size_for
+from p2pfl.node.jobs.survey.entries import default_size
 
 _ON_METRICS = "metrics: "
 """Leads a trial's notes on how members can get metrics over all sites."""
@@ -120,8 +119,7 @@ def survey_like(trial: Path, changes: Mapping[str, Any]) -> dict[str, Any]:
         )
     if _has_dp_sgd(tried):
         raise InvalidConfig(f"--survey: {trial} has DP, which does not cover a survey; write the lists into the script")
-    # The others' values are unknown, so leave room for three times as many.
-    size = max(USUAL_SIZE, size_for(4 * entries_in(lists)) or SIZES[-1])
+    size = default_size(lists)
     parameters = combinations(tried.get("parameters", {}))[0]
     return merged({"kind": "survey", "lists": list(lists), "size": size, "parameters": parameters}, changes)
 

@@ -85,13 +85,14 @@ sys.exit("the script has gone on")
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_after_an_overflow_the_printed_proposal_succeeds_with_ranks_and_a_remote_script(tmp_path):
     homes = make_consortium(tmp_path, tuple(SITES))
     (tmp_path / "codes.py").write_text(CODES)
 
     def ended_scripts(job):
         living.approve(job)
-        link = shlex.join([sys.executable, "-m", "p2pfl", "script-link", str(homes["bank-c"]), "--job", job.id])
+        link = shlex.join([sys.executable, "-m", "p2pfl", "script-link", str(homes["bank-c"]), job.id])
         starts = {
             "bank-a": (["-m", "p2pfl", "run", "--config", "bank-a", "--yes"], {}),
             "bank-b": (
@@ -127,6 +128,7 @@ def test_after_an_overflow_the_printed_proposal_succeeds_with_ranks_and_a_remote
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_every_members_file_recognizes_the_classes_of_all_sites(tmp_path):
     homes = make_consortium(tmp_path, tuple(SITES))
     for seed, (name, classes) in enumerate(SITES.items()):

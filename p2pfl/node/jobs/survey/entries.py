@@ -4,7 +4,7 @@ from pydantic import TypeAdapter
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.inputs import MAX_CATEGORIES, Lists
-from p2pfl.core.survey import SIZES, SurveyTerms, Value
+from p2pfl.core.survey import SIZES, USUAL_SIZE, SurveyTerms, Value
 from p2pfl.crypto.union_table import Table, cells_for, entry_count, filled, union_in
 
 _LIST_BYTES = 2
@@ -22,6 +22,11 @@ def entries_in(lists: Lists) -> int:
 def size_for(entries: int) -> int | None:
     """Return the smallest size that holds so many entries; None if none does."""
     return next((size for size in SIZES if size >= entries), None)
+
+
+def default_size(own: Lists) -> int:
+    """Return the size for a proposer with these values. It leaves room for four times as many."""
+    return max(USUAL_SIZE, size_for(4 * entries_in(own)) or SIZES[-1])
 
 
 def table_of(lists: Lists, terms: SurveyTerms, salt: bytes, secret: bytes) -> Table:
