@@ -182,7 +182,7 @@ def measure_scanners(seeds: int, folder: Path, programs: Sequence[str] | None) -
     print_row("the same in the worst run", [0, *worst.values()])
     unnamed = sum(any(site["alone"] - site["federated"] > 10 and not site["is_named"] for site in run) for run in runs)
     return {"scanners": {"runs": runs, "mean gap": means, "worst gap": worst}}, {
-        "scanners: points that the worst site is behind training alone after the advice": (worst["advised"], 2),
+        "scanners: points that the worst site is behind training alone": (worst["federated"], 3),
         "scanners: runs in which a site loses over 10 points, and no line names it": (unnamed, 0),
     }
 
