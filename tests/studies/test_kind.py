@@ -10,7 +10,9 @@ from p2pfl import studies
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Answered
+from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.consortium.policies import _against_terms
+from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs.kind import EarlierJob, JobFailed, Result
 from p2pfl.studies.job.kind import KIND, StudyOptions
 from p2pfl.studies.job.model import StudyModel
@@ -36,6 +38,21 @@ def test_a_study_is_taken_with_the_key_that_the_last_release_asks_for_and_withou
     terms = job.charter.terms()
     assert terms.pop("needs_p2pfl_0_3")
     KIND.check_terms(replace(job, charter=KIND.charter(terms, "bank-a", {})))  # as 0.10.0 proposes it
+
+
+def test_a_study_that_a_member_would_run_with_release_0_2_is_refused(banks):
+    # That release orders these terms otherwise, in sums of the same shape.
+    job, _ = proposed(banks, studies.Regression("debt ~ age:income + income + age"))
+    old = replace(job, charter=job.charter.model_copy(update={"needs_p2pfl_0_3": None}))
+    file = banks["bank-a"].file
+    with exclusive(file.folder, "", SERVE_LOCK):
+        write_peer_state(file, PeerState(releases={"bank-b": "0.10.0", "stranger": "0.2.0"}))
+        KIND.verify_members(old)
+        write_peer_state(file, PeerState(releases={"bank-b": "0.2.0"}))
+        KIND.verify_members(job)
+        for check in (KIND.check_terms, KIND.check, KIND.verify_members):
+            with pytest.raises(InvalidConfig, match=r"bank-b runs p2pfl 0\.2.*must upgrade"):
+                check(old)
 
 
 def test_a_member_without_rows_in_the_subgroup_can_approve(banks):

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from pydantic import Field, ValidationError
 
@@ -80,10 +81,15 @@ class PeerState(Settings):
 
 def read_peer_state(file: LedgerFile) -> PeerState:
     """Return what a member's standing peer knows."""
+    return peer_state_in(file.folder)
+
+
+def peer_state_in(ledger_folder: Path) -> PeerState:
+    """Return the same without reading the ledger."""
     state = PeerState()
     with suppress(OSError, ValidationError):  # The file is not synced, so a crash can lose or damage it.
-        state = PeerState.model_validate_json((file.folder / STATE_FILE).read_bytes())
-    if is_held(file.folder, SERVE_LOCK):
+        state = PeerState.model_validate_json((ledger_folder / STATE_FILE).read_bytes())
+    if is_held(ledger_folder, SERVE_LOCK):
         return state.model_copy(update={"is_serving": True})
     return state.lasting()
 

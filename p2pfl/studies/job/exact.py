@@ -18,9 +18,12 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
+from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
+from p2pfl.node.consortium.peer_state import peer_state_in
 from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.jobs.kind import CannotStart, Checked, OwnJob, Values
 from p2pfl.node.jobs.training.job_shared import study_warnings
+from p2pfl.node.monitoring.doctor_messages import is_older
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.column_names import Levels, Name
 from p2pfl.studies.job.columns import notes_and_warnings, propensity_model, verify_declared
@@ -133,9 +136,19 @@ def verify_members(job: OwnJob[StudyCharter]) -> None:
     _verify_consent(job)
 
 
+def _verify_same_sums(job: OwnJob[StudyCharter]) -> None:
+    """Refuse a study that a member would run with release 0.2, whose sums can have our shape and another meaning."""
+    if job.charter.needs_p2pfl_0_3:  # That release cannot read these terms.
+        return
+    releases = peer_state_in(job.home.path / LEDGER_FOLDER).releases
+    if old := [name for name in job.charter.names() if is_older(releases.get(name, ""), "0.3.0")]:
+        raise InvalidConfig(f"{old[0]} runs p2pfl 0.2, whose sums can give wrong figures; it must upgrade p2pfl")
+
+
 def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
     """Refuse an exact study that this release cannot run, or that has too few members or too low a `min_rows`."""
     verify_engine(job)
+    _verify_same_sums(job)
     study.verify_members(job.min_members)
     study.verify_members(len(job.charter.members))
     if study.min_rows < (floor := job.dataset.limits.min_rows):
