@@ -89,7 +89,7 @@ class BaseCharter(Settings):
     @field_validator("forwarding")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
-        return is_on or None  # Releases up to 0.5.0 refuse the key, whatever its value.
+        return is_on or None  # Off must hash like the absent key of stored charters.
 
     @model_validator(mode="after")
     def _check_members(self) -> Self:

@@ -223,8 +223,7 @@ class Charter(BaseCharter):
     def grown(self, before: int = 0) -> Self:
         """Return the draft with `averaging.combine_groups`, if it had `before` members and has just reached `LARGE`.
 
-        With that setting, members need not all be in one sum. Smaller drafts do not get it, because release 0.1 refuses
-        the key.
+        With that setting, members need not all be in one sum. Smaller drafts do not need it.
         """
         becomes_large = before < LARGE <= self.size
         if not becomes_large or self.averaging.is_graph:

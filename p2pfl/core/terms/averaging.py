@@ -140,7 +140,7 @@ class AveragingTerms(Settings):
     @field_validator("last_sum", "join", "halved", "trained_only")
     @classmethod
     def _omit_if_off(cls, is_on: bool | None) -> bool | None:
-        return is_on or None  # Older releases refuse the key, whatever its value.
+        return is_on or None  # Off must hash like the absent key of stored charters.
 
     @model_validator(mode="after")
     def _check_combinations(self) -> "AveragingTerms":

@@ -59,7 +59,7 @@ class Deadlines(Settings):
     @field_validator("training", "reconnect")
     @classmethod
     def _omit_zero(cls, seconds: float | None) -> float | None:
-        return seconds or None  # Older releases refuse the key, whatever its value.
+        return seconds or None  # Off must hash like the absent key of stored charters.
 
     @model_validator(mode="after")
     def _check_heartbeat(self) -> "Deadlines":

@@ -94,7 +94,7 @@ class TrainingTerms(Settings):
     @field_validator("share_moments")
     @classmethod
     def _drop_false(cls, is_on: bool | None) -> bool | None:
-        return is_on or None  # Older releases refuse the key, whatever its value.
+        return is_on or None  # Off must hash like the absent key of stored charters.
 
     @field_validator("options")
     @classmethod
