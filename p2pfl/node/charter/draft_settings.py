@@ -51,13 +51,12 @@ def with_settings(
         raise InvalidConfig(f"draft: {SET_PROTECTION}")
     if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.stars"):
         has_other_draw = result.averaging.can_fill_stars != draft.averaging.can_fill_stars
-        # The members of an existing charter may run an older release, so its next version gets no new key unasked.
-        if has_other_draw and (result.continues is None or result.averaging.stars is not None):
+        if has_other_draw:
             result = result.model_copy(update={"averaging": with_filled_stars(result).averaging})
     if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.last_sum"):
         result = result.model_copy(update={"averaging": _with_fitting_end(draft, result).averaging})
     if isinstance(draft, Charter) and isinstance(result, Charter) and not is_set("averaging.join"):
-        is_open = result.continues is None and not draft.averaging.last_sum  # Else the lack of a join was chosen.
+        is_open = not draft.averaging.last_sum  # Else the lack of a join was chosen.
         if draft.averaging.join or is_open:
             result = result.model_copy(update={"averaging": with_join(result).averaging})
     return result if is_set("averaging.combine_groups") else result.grown(draft.size)

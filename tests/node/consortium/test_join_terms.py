@@ -128,6 +128,14 @@ def test_the_join_follows_edits(tmp_path):
         assert with_settings(with_settings(draft, {}, [change]), {}, ["training.rounds=9"]).averaging.join is None
 
 
+def test_a_change_of_a_charter_to_a_graph_gets_the_end_of_a_new_one(tmp_path):
+    first = ring_draft(tmp_path, topology="groups")
+    following = first.model_copy(update={"version": 2, "continues": "0" * 64})
+    new, changed = (with_settings(each, {}, ["averaging.topology=torus"]) for each in (first, following))
+    assert changed.join_round  # Without it, one member could make the last sum fail, and all would settle unmasked.
+    assert changed.averaging == new.averaging
+
+
 @pytest.mark.parametrize("topology", ["ring", "groups"])
 def test_all_are_told_that_continuing_a_failed_job_shows_the_average_of_a_star(banks, ring, topology):
     failed = finish(banks, propose(banks, like=ring, topology=topology)[0], outcome="failed")
