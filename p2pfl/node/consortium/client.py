@@ -5,6 +5,7 @@ Nothing here uses the network. The standing peer exchanges the entries and runs 
 
 import math
 import os
+import sys
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -422,8 +423,8 @@ class JobHandle:
         Args:
             dataset: the dataset to give; by default the one given to the job that this one continues, or that of the
                 proposer's name, or `[data]`, or the only one.
-            tell: called with lines about the data.
-            confirm: called before anything is signed; it raises to call the approval off.
+            tell: called with the job's `WEAKER` lines, else written to stderr, and with lines about the data.
+            confirm: called before anything is signed, in place of showing those; it raises to call the approval off.
             options: the same as `keys`.
             series: True approves all jobs of its series that wait for this member, or none. A list names which.
             **keys: what the kind of job asks of an approver, such as `id=["phone"]`.
@@ -433,7 +434,10 @@ class JobHandle:
         """
         self.await_files(only_terms=False, tell=tell)
         with suppress(InvalidConfig):  # The approval itself says why the settings cannot be read.
-            for fact in change_facts(self.consortium.file, open_job(*self._entries()), dataset):
+            terms = open_job(*self._entries())
+            if confirm is None:  # A caller that asks a person has shown the verdict.
+                _tell_weaker(judgment_of(terms), tell)
+            for fact in change_facts(self.consortium.file, terms, dataset):
                 tell(printable(f"{fact.label}: {fact.text}"))
         if series is not False:
             listed = [each.id for each in (self.unanswered(tell) if series is True else series)]
@@ -815,6 +819,16 @@ def _confirm_without_asking(tell: Tell) -> Confirm:
             tell(line)
 
     return confirm
+
+
+def _tell_weaker(judgment: Judgment, tell: Tell) -> None:
+    """Name each protection that a job lacks. That is no Python warning, since most jobs have such a line."""
+    for each in judgment.weaker:
+        line = f"WEAKER: {each.consequence} ({each.setting})"
+        if tell is silently:
+            sys.stderr.write(f"{line}\n")
+        else:
+            tell(line)
 
 
 def _why_no_result(view: JobView) -> str:

@@ -1,6 +1,7 @@
 """New jobs on a graph end with rounds of all members, and approvers are told how each job ends."""
 
 import re
+import warnings
 
 import pytest
 
@@ -134,6 +135,17 @@ def test_a_change_of_a_charter_to_a_graph_gets_the_end_of_a_new_one(tmp_path):
     new, changed = (with_settings(each, {}, ["averaging.topology=torus"]) for each in (first, following))
     assert changed.join_round  # Without it, one member could make the last sum fail, and all would settle unmasked.
     assert changed.averaging == new.averaging
+
+
+def test_a_program_that_approves_is_told_what_is_weaker(banks, ring, capsys):
+    job, _, _ = propose(banks, like=ring, averaging={"trained_only": False})
+    banks.carry()
+    told = []
+    banks["bank-b"].job(job.id).approve(tell=told.append)
+    with warnings.catch_warnings(action="ignore"):  # those about the data
+        banks["bank-c"].job(job.id).approve()
+    for lines in (told, capsys.readouterr().err.splitlines()):
+        assert any(line.startswith("WEAKER: ") and "averaging.trained_only" in line for line in lines)
 
 
 @pytest.mark.parametrize("topology", ["ring", "groups"])

@@ -30,7 +30,7 @@ def told_at(banks, name, job):
     banks.carry()
     told = []
     banks[name].job(job.id).approve(tell=told.append)
-    return "\n".join(told)
+    return "\n".join(line for line in told if not line.startswith("WEAKER"))
 
 
 def assert_translated(job):
