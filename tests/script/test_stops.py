@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from p2pfl.node.disk.run_files import STOPS_FILE
 from p2pfl.script import stop_kinds, warning
 from p2pfl.script.links import peer_link
 from p2pfl.script.mistakes.end_check import check_last_join
+from p2pfl.script.role import SERIES_OUTPUT
 from p2pfl.script.stops import ScriptStopped, stop
 from p2pfl.trial.copies import Record
 from p2pfl.trial.results import common_fault
@@ -174,12 +176,17 @@ def test_a_finding_in_an_exit_handler_sets_the_exit_code_and_the_files_stay(tmp_
 
 
 @pytest.mark.parametrize(("saves_result", "outcome"), [(False, "stopped"), (True, "warned")])
-def test_local_weights_fail_the_script_unless_a_file_has_a_global_model(records, saves_result, outcome):
+def test_local_weights_fail_the_script_unless_a_file_has_a_global_model(records, monkeypatch, saves_result, outcome):
+    for member in "ab":
+        Path("runs", member).mkdir(parents=True)
+    monkeypatch.setenv(SERIES_OUTPUT, str(Path("runs/a").absolute()))
     model, optimizer = with_optimizer()
     with peer_of(2).as_peer():
         for _ in p2pfl.join("a", model, keep=[optimizer]):
             train(model, optimizer)
             torch.save(model.state_dict(), "last.pt")
+    with ThreadPoolExecutor() as other_member:
+        other_member.submit(torch.save, model.state_dict(), "runs/b/model.pt").result()
     if saves_result:
         torch.save(model.state_dict(), "model.pt")
     with pytest.warns(p2pfl.ScriptWarning, match="last.pt"):

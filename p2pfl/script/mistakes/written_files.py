@@ -125,10 +125,14 @@ class WrittenFiles:
 
     def existing(self) -> dict[Path, int]:
         """Return the size of each written file that still exists and may have a model, the newest first."""
-        role = own_role()
+        # Beside its own output folder are those of other copies, jobs and members.
+        output = own_output()
+        others = [] if output is None or output.parent == Path.cwd() else [output.parent]
+        if (role := own_role()) is not None:
+            others = [Path(role.trial)]
         renamed = {path: _MAX_DEPTH for path in self.lines if os.path.isdir(path)}  # noqa: PTH112 - never raises
         files = {}
-        for path in {*self.lines, *entries_in(self._folders | renamed, [] if role is None else [Path(role.trial)])}:
+        for path in {*self.lines, *entries_in(self._folders | renamed, others)}:
             with suppress(OSError):
                 about = path.lstat()
                 is_written = path in self.lines or (about.st_mtime >= self._since and about.st_uid == os.getuid())
