@@ -144,7 +144,8 @@ def test_a_restart_keeps_what_was_unfrozen():
 def test_a_kept_state_without_groups_is_restored():
     _, optimizer, weights = half_frozen()
     kept = decode(b"".join(weights.kept_state()))
-    del kept["groups"]
+    for key in ("format", "groups", "late", "listed", "unstored"):
+        del kept[key]
     optimizer.param_groups[0]["lr"] = 7
     weights.restore(encode(kept, "state"))
     assert optimizer.param_groups[0]["lr"] == 0.1
