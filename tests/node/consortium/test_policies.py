@@ -62,7 +62,7 @@ def test_no_policy_approves_a_setting_just_outside_its_range(setting):
 def test_without_noise_accepts_weak_noise_and_no_other_lost_guard(setting):
     # Member-level DP turns the rule on idle members off, for which weak noise does not make up.
     others = ("averaging.", "contributions", "deadlines.", "privacy.epsilon", "privacy.delta")
-    is_other_guard = setting.startswith(others) and setting != "averaging.group_size"
+    is_other_guard = setting.startswith(others)
     assert bool(objection(outside(setting), without_noise=True)) == is_other_guard
 
 

@@ -281,6 +281,9 @@ def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
         yield _without_noise(
             "model.seed", "the proposer chose the initial weights, and crafted weights can leak training records"
         )
+    size, usual_size = charter.averaging.group_size, AveragingTerms().group_size
+    if size < usual_size:  # A policy that accepts the lack of noise still relies on the size of the sums.
+        yield Weakness("averaging.group_size", f"{size} in place of {usual_size} may let others reconstruct more rows")
     table = charter.task.table
     usual = TrainingTerms() if table is None else TABLE_TRAINING
     # A script chooses its own batches and steps, so there is no usual training to compare it with.
@@ -288,8 +291,6 @@ def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
     settings = [(f"training.{key}", getattr(charter.training, key), getattr(usual, key)) for key in keys]
     if charter.training.most_steps > max(charter.training.local_steps, usual.most_steps):
         settings.append(("training.steps_max", charter.training.steps_max, usual.most_steps))
-    if charter.averaging.group_size < AveragingTerms().group_size:  # A larger sum hides each update better.
-        settings.append(("averaging.group_size", charter.averaging.group_size, AveragingTerms().group_size))
     if charter.training.learning_rate is not None:
         settings.append(("training.learning_rate", charter.training.learning_rate, "the task's own"))
     if table is not None:
