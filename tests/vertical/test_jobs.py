@@ -128,12 +128,12 @@ def test_a_partner_whose_table_may_be_too_large_to_score_is_warned_before_it_app
     assert not warnings(trees)
 
 
-def test_only_a_partner_in_trees_or_with_named_reasons_states_its_consents_in_a_passport(unlinked):
+def test_a_partner_states_its_consents_in_a_passport(unlinked):
     job, own = as_partner(unlinked, model="trees")
     consents = job.implementation.consents
     assert consents(own) == ()
     assert consents(with_consent(own, "trees")) == ("trees",)
-    assert consents(with_consent(as_partner(unlinked)[1], "more-steps")) is None
+    assert consents(with_consent(as_partner(unlinked)[1], "more-steps")) == ("more-steps",)
     assert consents(with_consent(as_partner(unlinked, partner_reasons=True)[1], "reasons")) == ("reasons",)
 
 

@@ -68,8 +68,7 @@ class Audit:
         files: for each exported file, what has been checked.
         datasets: each member's own name for the dataset that it gave.
         people: the decisions for which the member that wrote the file names a person: `job`, `type` and `person`.
-        consents: what that member says it gave with `--consent`; None unless it is a partner in vertical trees,
-            or in a job with `--partner-reasons`.
+        consents: what that member says it gave with `--consent`; None unless it is a partner in a vertical job.
         rounds: for a training, in how many rounds each member states that it took part: `least` to `most` of `rounds`.
         warnings: for each training whose members report different models, who reports which.
         total_epsilon: of a job with DP together with those that it continues, at the member where that is largest.

@@ -60,8 +60,7 @@ class Passport(Settings):
         terms: the text of the proposal's file of terms.
         files: the SHA-256 of each file that was exported with the passport, by its name.
         tensors: the names of the tensors that the result's digest covers; None if the result is no file of tensors.
-        consents: what the sealing member allowed with `--consent`. If None, the key is left out, so that release 0.2
-            can read the passport.
+        consents: what the sealing member allowed with `--consent`. If None, the key is left out.
     """
 
     id: Sha256

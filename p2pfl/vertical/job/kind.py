@@ -115,13 +115,8 @@ class VerticalKind(Kind[VerticalCharter]):
         return notes_and_warnings(job, people)
 
     def consents(self, job: OwnJob[VerticalCharter]) -> tuple[str, ...] | None:
-        """Return a partner's `--consent` options, for its record of the job; None without trees or named reasons.
-
-        Other jobs may have members with release 0.2, which could not verify a record that lists consents.
-        """
-        terms = job.charter.vertical
-        grows_trees = terms.needs_p2pfl_0_3  # set in each proposal of trees
-        if not (grows_trees or terms.partner_reasons) or job.member == terms.holder:
+        """Return a partner's `--consent` options, for its record of the job; None for the label holder."""
+        if job.member == job.charter.vertical.holder:
             return None
         return tuple(sorted(set(job.options.consent)))
 
