@@ -130,7 +130,7 @@ def encode_rows(
 
 
 translate_table = encode_rows
-"""The name that the task `tabular` imports, so that users' copies of that file load under older releases too."""
+"""The name that the task `tabular` imports, and so the copies of that file in stored jobs."""
 
 
 class _Encoder:

@@ -289,7 +289,7 @@ def rehearse(
         del given[key]
     default_action = "train" if target else "count"
     terms = _terms(action or default_action, given)
-    # By default partners consent to show the trees' leaves, because programs for release 0.2 read them in the output.
+    # By default partners consent to show the trees' leaves, since a dry run has all tables anyway.
     partner_choices = {"id": partner_id or ids, "consent": ["trees"]}
     try:
         report = rehearse_files(

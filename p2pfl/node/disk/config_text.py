@@ -31,7 +31,7 @@ def render_config(config: PeerConfig) -> str:
 
 
 def _values_to_write(config: PeerConfig) -> dict[str, Any]:
-    """Return the settings without the newer ones that are not in use, since older releases refuse unknown keys."""
+    """Return the settings without the optional ones that are not in use, so that the file stays short."""
     values = config.model_dump(mode="json")
     if "page" not in config.model_fields_set:
         del values["page"]

@@ -30,7 +30,7 @@ BEYOND_PAID = (
     "federation.private: the budget pays for {steps} steps in a round, and they are made; iterate over it once in each "
     "round, and get more steps with --set training.local_steps=N"
 )
-UNPAID = "federation.private: the peer has not paid for this round; upgrade p2pfl where the peer runs"
+UNPAID = "federation.private: the peer has not paid for this round; start the script again"
 FEWER_STEPS = Mistake(
     "steps-planned-early",
     "this member's rows allow {allowed} steps in a round, but it makes {steps}, with which the script has planned",

@@ -55,7 +55,7 @@ INITIAL_IS_BEST = (
 )
 OUTVOTED = (
     "other members compute another {monitor} from the same totals, so the kept model may not be the best; ask them "
-    "to upgrade: p2pfl 0.5.0 ignores the scores beyond a metric's thresholds"
+    "to upgrade p2pfl and their library of metrics"
 )
 OTHER_EXAMPLES = (
     "its script evaluates another number of examples than before its restart, and the totals would show the "

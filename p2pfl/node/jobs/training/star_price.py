@@ -29,10 +29,7 @@ SETTLING_LEAK = (
 )
 FAILED_JOIN = "one member can make the job fail, but nothing is ever sent without secure aggregation"
 FAILED_LAST_SUM = "any one member can make it fail, and a final averaging then follows"
-FAILED_WITHOUT_SETTLING = (
-    "one member can make that sum fail, and members then keep different models; one that runs p2pfl 0.6.0 then sends "
-    "its last average to its neighbors without secure aggregation"
-)
+FAILED_WITHOUT_SETTLING = "one member can make that sum fail, and members then keep different models"
 REMEDIES = "against that, take one group or differential privacy"
 WITH_NOISE = "this job's noise limits these estimates, and its epsilon holds all the same"
 
