@@ -3,6 +3,7 @@
 So a split without a seed survives a restart, and the next job. Otherwise training rows would become validation rows.
 
 Invariant: no round or evaluation draws from that seed, or a restart would repeat its batches and its noise.
+No two sums of the script's own numbers have one seed; `seed_variable` sees to that.
 """
 
 import hashlib

@@ -38,8 +38,8 @@ from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_output, own_role
-from p2pfl.script.stops import fail_at_exit, stop
-from p2pfl.script.warning import Mistake, some, warn
+from p2pfl.script.stops import fail_at_exit, standing, stop
+from p2pfl.script.warning import Mistake, some, warn, warn_of_data
 
 if TYPE_CHECKING:
     from p2pfl.script.mistakes.stale_copy import StaleCopyWatch
@@ -291,9 +291,11 @@ class MistakeWatch:
 
     def compare_schedules(self) -> None:
         """Note the end of a pass in a loop without `total_steps`."""
-        rounds = self._terms.charter.training.rounds
-        if self._is_first_rank and (finding := self._schedules.after_pass(rounds)):
-            self._report(*finding)
+        charter = self._terms.charter
+        if self._is_first_rank and (finding := self._schedules.after_pass(charter.training.rounds)):
+            mistake, is_certain = finding
+            # Only DP-SGD fixes a round's steps. Otherwise one row more can be one batch more.
+            self._report(mistake, is_certain and (charter.is_private_script or not standing.hides_rows))
 
     def note_trained(self, request: Train, answer: TrainAnswer) -> None:
         """Note the end of a round, and give its answer the `most_steps`."""
@@ -400,4 +402,5 @@ class MistakeWatch:
     def _warn(self, mistake: Mistake) -> None:
         if mistake.kind not in self._given:
             self._given.add(mistake.kind)
-            warn(mistake)
+            tell = warn_of_data if standing.hides_rows else warn
+            tell(mistake)

@@ -50,7 +50,6 @@ from p2pfl.script.role import is_rehearsal
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.script.stops import (
-    allowed_kinds,
     begin_anew,
     raise_failure,
     reject_result,
@@ -493,7 +492,6 @@ class Session:
             total_steps=self.total_steps,
             own_statistics=self._statistics.is_wanted,
             described=self.described,
-            allowed=sorted(allowed_kinds()),
             # After a restart, only the average shows which weights are pruned.
             validates=self.outer_step.can_wait or not self.position.has_had_round,
         )

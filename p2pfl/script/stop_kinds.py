@@ -4,7 +4,7 @@ from difflib import get_close_matches
 
 from p2pfl.core.errors import InvalidConfig
 
-OF_PRIVACY = {"schedule-follows-metric"}
+OF_PRIVACY = {"inputs-without-noise", "schedule-follows-metric"}
 """They void the job's epsilon, so nothing allows them."""
 WITHOUT_ROWS = OF_PRIVACY | {
     "accountant-lost",
@@ -13,7 +13,10 @@ WITHOUT_ROWS = OF_PRIVACY | {
     "parameters-outside-model",
     "schedule-length",
 }
-"""No row can cause or prevent these. Only they stop a script that has joined a job with DP."""
+"""No row can cause or prevent these. Only they stop a script that has joined a job with DP.
+
+That holds for `schedule-length` only under DP-SGD, which `MistakeWatch` knows.
+"""
 ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "buffer-replaced",
     "few-averages",

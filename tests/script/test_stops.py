@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from sklearn.preprocessing import StandardScaler
 from torch.optim import lr_scheduler
 
 import p2pfl
@@ -25,7 +26,7 @@ from p2pfl.script.stops import ScriptStopped, stop
 from p2pfl.trial.copies import Record
 from p2pfl.trial.results import common_fault
 from tests.script import stand_in
-from tests.script.small_loop import network, own_folder, peer_of, train, with_optimizer  # noqa: F401
+from tests.script.small_loop import INPUTS, network, own_folder, peer_of, train, with_optimizer  # noqa: F401
 
 BY_ROWS = Mistake("gradients-not-cleared", "it is odd", "mend it")
 BY_CODE = Mistake("schedule-length", "it is short", "mend it")
@@ -60,16 +61,12 @@ def test_a_caught_stop_sends_nothing_and_the_corrected_script_takes_over(records
     assert len(peer.answers) == 2
 
 
-def test_an_allowed_kind_warns_is_recorded_and_reaches_the_peer(records, monkeypatch):
+def test_an_allowed_kind_warns_and_is_recorded(records):
     p2pfl.allow(BY_ROWS.kind)
     peer = peer_of(1)
-    sent = []
-    exchange = peer.exchange
-    monkeypatch.setattr(peer, "exchange", lambda answer, load: sent.append(answer) or exchange(answer, load))
     with pytest.warns(p2pfl.ScriptWarning, match="it is odd"):
         run_with(peer, lambda: stop(BY_ROWS))
     assert records == [replace(BY_ROWS, outcome="allowed")]
-    assert sent[0].allowed == [BY_ROWS.kind]
     with pytest.raises(ScriptStopped):
         stop(BY_CODE)
 
@@ -87,14 +84,52 @@ def test_nothing_allows_what_voids_epsilon(monkeypatch):
         stop(OF_PRIVACY)
 
 
-def test_under_dp_only_what_no_row_causes_stops_a_script_that_has_joined(monkeypatch):
+def give_dp(monkeypatch, **values):
     charter = stand_in._charter
-    monkeypatch.setattr(stand_in, "_charter", lambda **t: SimpleNamespace(**vars(charter(**t)) | {"privacy": object()}))
+    values["privacy"] = object()
+    monkeypatch.setattr(stand_in, "_charter", lambda **training: SimpleNamespace(**vars(charter(**training)) | values))
+
+
+def test_under_dp_only_what_no_row_causes_stops_a_script_that_has_joined(monkeypatch):
+    give_dp(monkeypatch)
     peer = peer_of(2)
     run_with(peer, lambda: stop(BY_ROWS))  # Not even as a warning that is an error, as all are here.
     assert len(peer.answers) == 2
     with pytest.raises(ScriptStopped):
         run_with(peer_of(2), lambda: stop(BY_CODE))
+
+
+@pytest.mark.parametrize("batches", [1, 2])
+def test_under_member_level_dp_one_more_batch_does_not_stop_a_schedule(monkeypatch, records, batches):
+    give_dp(monkeypatch)
+    model, optimizer = with_optimizer()
+    schedule = lr_scheduler.CosineAnnealingLR(optimizer, 6)
+    with peer_of(7).as_peer() as peer, p2pfl.join("a", model, keep=[optimizer, schedule]) as federation:
+        for _ in federation:
+            for _ in range(batches):
+                train(model, optimizer)
+                schedule.step()
+    assert len(peer.answers) == 7
+    assert ("schedule-length" in [each.kind for each in records]) == (batches == 2)
+
+
+def test_nothing_allows_a_scaler_from_own_rows_under_dp_sgd(monkeypatch):
+    give_dp(monkeypatch, is_private_script=True)
+    p2pfl.allow("local-inputs")
+    scaler = StandardScaler().fit(INPUTS.numpy())  # noqa: F841 - `join` looks at the variables
+    with peer_of(1).as_peer(), pytest.raises(ScriptStopped, match=r"voids epsilon.*public rows, pass same=\{\}$"):
+        p2pfl.join("a", network())
+
+
+def test_only_a_new_script_clears_the_record_of_a_stop(tmp_path, records):
+    peer = SimpleNamespace(home=lambda: SimpleNamespace(run_path=tmp_path), connect=lambda: None)
+    link = peer_link.PeerLink(peer)
+    link.connect()
+    add_mistake(tmp_path, stopped := replace(BY_ROWS, outcome="stopped"))
+    link.connect()
+    assert last_stop(tmp_path) == stopped
+    peer_link.PeerLink(peer).connect()
+    assert last_stop(tmp_path) is None
 
 
 def test_a_job_with_a_round_under_an_earlier_release_only_warns(tmp_path, monkeypatch):

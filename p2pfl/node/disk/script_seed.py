@@ -8,8 +8,10 @@ from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 SEED_FILE = "seed.secret"
 
 
-def seed_for(home: Home, dataset: str, *, stores: bool = True) -> str:
+def seed_for(home: Home, dataset: str, of_sum: str = "", *, stores: bool = True) -> str:
     """Return the seed of this member's scripts on a dataset, in hex. It does not reveal the secret.
+
+    Each `of_sum`, which names a sum that may have noise from that seed, gives another one.
 
     The secret begins as a digest of the key's file, so that a backup from before the first script has it too. Once
     it is stored, it outlasts that key.
@@ -24,4 +26,4 @@ def seed_for(home: Home, dataset: str, *, stores: bool = True) -> str:
         secret = hmac.digest(read_bytes(home.identity_path, "the private key"), b"p2pfl seeds of scripts", "sha256")
         if stores:
             write_atomic(path, secret, KEY_MODE)
-    return hmac.digest(secret, dataset.encode(), "sha256").hex()
+    return hmac.digest(secret, f"{dataset}\0{of_sum}".encode(), "sha256").hex()

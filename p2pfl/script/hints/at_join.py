@@ -9,7 +9,7 @@ from p2pfl.script.hints.columns import has_numbers_for, input_frames
 from p2pfl.script.hints.names import digests_for_job, names_in
 from p2pfl.script.hints.same_names import other_names
 from p2pfl.script.hints.source import hints_for
-from p2pfl.script.mistakes.local_inputs import ADVICE_UNDER_DP, OWN_TABLE, own_transformer
+from p2pfl.script.mistakes.local_inputs import ADVICE_UNDER_DP, ADVICE_UNDER_DP_SGD, OWN_TABLE, own_transformer
 from p2pfl.script.model.sizes import Sizes, sizes_of
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_role
@@ -46,8 +46,11 @@ def look_at_variables(
     held = list(walk(scopes()))
     sizes = sizes_of(weights, personal)
     if mistake := own_transformer(held, sizes, pooled, same):
-        tell = warn if has_totals else stop
-        tell(_advised_for(charter, mistake))
+        if charter.is_private_script:
+            stop(replace(mistake, kind="inputs-without-noise", advice=ADVICE_UNDER_DP_SGD))
+        else:
+            tell = warn if has_totals else stop
+            tell(_advised_for(charter, mistake))
     compared = _compare_names(held, sizes, charter, pooled)
     if mistake or same or pooled or _is_baseline():
         return

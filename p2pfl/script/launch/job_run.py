@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Approve
@@ -14,8 +15,9 @@ from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.consortium.dataset_choice import dataset_for
+from p2pfl.node.consortium.dataset_choice import dataset_for, lineage
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
 from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
@@ -26,6 +28,8 @@ from p2pfl.script.role import OUTPUT, SERIES_OUTPUT
 from p2pfl.script.runner import ERROR_FILE, LAUNCHER, Script, command_for, with_hash_seed
 
 OUTPUTS = Path("runs")
+_OF_FIT = "inputs/"
+"""Begins the names of the statistics that `p2pfl.fit` computes."""
 
 
 class Exit(NamedTuple):
@@ -66,7 +70,25 @@ def seed_variable(consortium: Consortium, job: str | None, *, stores: bool = Tru
         approval = entries.first(Approve, consortium.file.me)
         with suppress(InvalidConfig):  # `--alone` also runs before the member has chosen among its datasets.
             dataset = dataset_for(consortium.file, entries) if approval is None else approval.dataset
-    return {SEED: seed_for(consortium.file.home, dataset, stores=stores)}
+    return {SEED: seed_for(consortium.file.home, dataset, _own_sum(consortium, job), stores=stores)}
+
+
+def _own_sum(consortium: Consortium, job: str | None) -> str:
+    """Return a name for the sum of the script's own numbers whose totals a job has; empty if it has none.
+
+    A script may add noise to these numbers. If two sums had the same noise, their difference would have none.
+    """
+    home = consortium.file.home
+    charter = load_any_charter(home.charter_path) if job is None else consortium.job(job).terms().charter
+    if not isinstance(charter, Charter) or charter.shared is None:
+        return ""
+    has_list = charter.model.inputs is not None
+    if all(has_list and name.startswith(_OF_FIT) for name in charter.shared.statistics):
+        return ""
+    if job is None:
+        return charter.hash().hex()
+    *_, first = lineage(consortium.file, job)
+    return job if charter.shared.sums_statistics else first.id
 
 
 def verify_outputs() -> None:

@@ -291,6 +291,7 @@ class PeerLink:
         self._run = peer.home().run_path
         self._channel: Channel | None = None
         self._is_done = False
+        self._has_connected = False
         self._has_told_of_waiting = False
         self._has_told_of_end = False
         self._statistics: OwnStatisticsFiles | None = None
@@ -359,7 +360,9 @@ class PeerLink:
         self._run = self._peer.home().run_path  # A new charter has another.
         self._is_done = self._channel is None
         self._statistics = None
-        forget_stops(self._run)
+        if not self._has_connected:  # A trainer's callback connects again after the result has been judged.
+            forget_stops(self._run)
+        self._has_connected = True
         record_with(partial(add_mistake, self._run.absolute()))
         return self._channel is not None
 

@@ -37,6 +37,10 @@ ADVICE_UNDER_DP = (
     "under differential privacy, select the columns by a written list, scale by constants, and give p2pfl.fit only "
     "encoders with written categories; if it is meant to be local, pass same={}"
 )
+ADVICE_UNDER_DP_SGD = (
+    "it also voids epsilon, because one row changes the inputs of all; scale by constants, and give p2pfl.fit only "
+    "encoders with written categories; if it was fitted on public rows, pass same={}"
+)
 _STATELESS = {"Binarizer", "FunctionTransformer", "Normalizer", "PolynomialFeatures"}
 _CHOOSING = ("sklearn.feature_selection.", "sklearn.decomposition.", "sklearn.feature_extraction.")
 _OF_NO_VALUES = ("feature_names_in_", "n_samples_seen_", "n_bins_", "references_", "drop_idx_")

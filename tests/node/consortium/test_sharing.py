@@ -14,6 +14,7 @@ from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_s
 from p2pfl.node.disk import shared_values
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.store import exclusive
+from p2pfl.script.launch.job_run import seed_variable
 from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.peer_link import PeerLink
 from p2pfl.studies import Describe
@@ -131,6 +132,19 @@ def test_a_continued_job_keeps_the_totals(banks, tmp_path):
     stored.unlink()
     with pytest.raises(InvalidConfig, match="totals of secure_sum are missing"):
         bank.propose(continues=first)
+
+
+def test_two_sums_never_have_one_seed_for_their_noise_and_a_continued_job_keeps_its_split(banks, tmp_path):
+    def seed_of(job):
+        return seed_variable(bank, job.id)
+
+    bank = banks["bank-a"]
+    first = finish(banks, bank.propose(like=trial_in(tmp_path, shared={"statistics": STATISTICS})))
+    second = finish(banks, bank.propose(continues=first))
+    assert seed_of(first) == seed_of(second) == seed_of(bank.propose(continues=second))
+    assert seed_of(first) != seed_of(bank.propose(like=first, tell=print))
+    without_sum = trial_in(tmp_path)
+    assert seed_of(bank.propose(like=without_sum)) == seed_of(bank.propose(like=without_sum, title="next"))
 
 
 def test_a_private_model_from_a_graph_is_evaluated_with_a_trial_s_metrics(banks, tmp_path):

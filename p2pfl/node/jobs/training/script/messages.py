@@ -53,7 +53,6 @@ class Hello:
         described: by key, the digests of what the model says of itself; see `described.py`.
         own_statistics: whether it evaluates with the site's own statistics of batch norm. That stays with the peer.
         validates: whether its first round is to bring the average, and then a `Start`.
-        allowed: the kinds of mistakes that its user has allowed. They stay with the peer.
     """
 
     examples: int | None
@@ -69,7 +68,6 @@ class Hello:
     described: Annotated[Mapping[str, Digest], Field(max_length=MAX_DESCRIBED)] = field(default_factory=dict)
     own_statistics: bool = False
     validates: bool = False
-    allowed: Annotated[Sequence[str], Field(max_length=100)] = ()
 
 
 @dataclass
