@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,9 @@ IGNORED = -100
 """The label of a class that the list lacks. torch's cross-entropy skips it, and no prediction equals it."""
 _PAIRS = ("samples", "imgs")
 """torchvision's lists of files with their labels."""
+_COLUMNS = ("targets", "labels")
+"""A dataset's labels, one for each example."""
+_OF_LABELS = (*_PAIRS, *_COLUMNS, "classes", "class_to_idx", "target_transform")
 _UNLISTED = Mistake(
     "input-unlisted",
     "the dataset has the classes {values}, which the list lacks",
@@ -43,9 +47,10 @@ def relabel(dataset: Any, classes: Sequence[Any]) -> Any:
         A dataset with the new `classes`, `class_to_idx` and `targets`, and otherwise the attributes of the given one.
 
     Raises:
-        InvalidConfig: the dataset has no `classes`, has a `target_transform`, or has a class that the list lacks.
+        InvalidConfig: the dataset has no `classes`, has a `target_transform`, or has a class that the list lacks. The
+            result raises it for a label with a 0 or 1 for each class, and if its labels or `samples` are replaced.
     """
-    names = list(classes.tolist() if hasattr(classes, "tolist") else classes)
+    names = _as_list(classes)
     if len(set(names)) < len(names):
         raise InvalidConfig(f"{CALLER}: the classes have repeats; give it the result of p2pfl.union")
     lacking: set[Any] = set()
@@ -61,7 +66,7 @@ def _relabeled(dataset: Any, classes: list[Any], lacking: set[Any]) -> Any:
     if isinstance(dataset, Subset):
         whole = _relabeled(dataset.dataset, classes, lacking)
         result: Any = Subset(whole, dataset.indices) if type(dataset) is Subset else copy.copy(dataset)
-        for name in ("targets", *_PAIRS):  # A trial's part keeps copies of these.
+        for name in (*_COLUMNS, *_PAIRS):  # A trial's part keeps copies of these.
             vars(result).pop(name, None)
         result.dataset = whole
         if (targets := getattr(whole, "targets", None)) is not None:
@@ -73,9 +78,22 @@ def _relabeled(dataset: Any, classes: list[Any], lacking: set[Any]) -> Any:
             result.targets = [int(label) for part in result.datasets for label in part.targets]
     else:
         result = Relabeled(dataset, classes)
-        lacking.update(set(dataset.classes) - set(classes))
+        lacking.update(set(_names_by_label(dataset).values()) - set(classes))
     vars(result).update(classes=classes, class_to_idx={name: number for number, name in enumerate(classes)})
     return result
+
+
+def _names_by_label(dataset: Any) -> dict[int, Any]:
+    """Return the class of each label. A script that renames or merges its `classes` leaves `class_to_idx` behind."""
+    names = _as_list(dataset.classes)
+    labels = getattr(dataset, "class_to_idx", None) or {}
+    if len(set(names)) == len(names) and labels.keys() >= set(names):
+        return {int(label): name for name, label in labels.items()}
+    return dict(enumerate(names))
+
+
+def _as_list(values: Any) -> list[Any]:
+    return list(values.tolist() if hasattr(values, "tolist") else values)
 
 
 class Relabeled(Dataset[Any]):
@@ -90,10 +108,12 @@ class Relabeled(Dataset[Any]):
         if getattr(dataset, "target_transform", None) is not None:
             raise InvalidConfig(f"{CALLER}: target_transform hides the labels; transform the batch's labels instead")
         new = {name: number for number, name in enumerate(classes)}
-        old = getattr(dataset, "class_to_idx", None) or {name: number for number, name in enumerate(dataset.classes)}
-        vars(self).update(_source=dataset, _numbers={int(old[name]): new.get(name, IGNORED) for name in old})
+        numbers = {label: new.get(name, IGNORED) for label, name in _names_by_label(dataset).items()}
+        vars(self).update(_source=dataset, _numbers=numbers)
         if (targets := getattr(dataset, "targets", None)) is not None:
             vars(self)["targets"] = self._translated(targets)
+        with suppress(AttributeError, TypeError, InvalidConfig):  # Under this name, a dataset may have anything.
+            vars(self)["labels"] = self._translated(dataset.labels)
         for name in _PAIRS:
             pairs = getattr(dataset, name, None)
             if isinstance(pairs, list) and all(isinstance(each, tuple) and len(each) == 2 for each in pairs):
@@ -105,9 +125,9 @@ class Relabeled(Dataset[Any]):
     def __getitem__(self, index: Any) -> Any:
         example = self._source[index]
         if isinstance(example, Mapping) and (keys := example.keys() & {"label", "labels"}):
-            return {**example, **{key: self._translated(example[key]) for key in keys}}
+            return {**example, **{key: self._of_example(example[key]) for key in keys}}
         if isinstance(example, tuple | list) and len(example) > 1:
-            return (example[0], self._translated(example[1]), *example[2:])
+            return (example[0], self._of_example(example[1]), *example[2:])
         raise InvalidConfig(f"{CALLER}: an example has no label; let the dataset return (inputs, label)")
 
     def __getattr__(self, name: str) -> Any:
@@ -116,13 +136,27 @@ class Relabeled(Dataset[Any]):
         return getattr(self._source, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
+        if name in _OF_LABELS:
+            raise InvalidConfig(f"{CALLER}: the labels would be translated twice, or not at all; set {name} before it")
+        # The given dataset, and copies of this one, may serve with another `transform`.
+        vars(self)["_source"] = copy.copy(self._source)
         setattr(self._source, name, value)
+
+    def _of_example(self, label: Any) -> Any:
+        is_vector = isinstance(label, list | tuple) or getattr(label, "ndim", 0) == 1
+        if is_vector and len(label) == len(self._numbers) > 1 and all(each in (0, 1) for each in _as_list(label)):
+            raise InvalidConfig(
+                f"{CALLER}: a label has a 0 or 1 for each class, and so no number to translate; let the dataset build "
+                "it by the result of p2pfl.union, without relabel"
+            )
+        return self._translated(label)
 
     def _translated(self, labels: Any) -> Any:
         """Return a label, or a list or an array of them, in its own type."""
         if isinstance(labels, torch.Tensor):
-            return torch.tensor(self._translated(labels.tolist()), device=labels.device)
-        if isinstance(labels, np.ndarray):
+            dtype = labels.dtype if labels.is_floating_point() else None  # A small integer type may overflow.
+            return torch.tensor(self._translated(labels.tolist()), dtype=dtype, device=labels.device)
+        if hasattr(labels, "tolist") and not isinstance(labels, np.generic):
             return np.array(self._translated(labels.tolist()))
         if isinstance(labels, list | tuple):
             return [self._translated(label) for label in labels]
