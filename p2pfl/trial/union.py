@@ -34,7 +34,8 @@ class Collected:
     rare: list[tuple[Lists, Mistake]] = field(default_factory=list)
 
     def note(self, event: Mapping[str, Any]) -> None:
-        self.lists |= event["lists"]
+        for name, values in event["lists"].items():  # Equal steps on equal columns share one list.
+            self.lists[name] = list(dict.fromkeys([*self.lists.get(name, ()), *values]))
         self.labels.update(event["labels"])
         self.rare += [(lists, Mistake(**mistake)) for lists, mistake in event["rare"]]
 
@@ -49,7 +50,7 @@ def united(sites: Mapping[str, Collected], further: Lists) -> Lists:
     union: Lists = {}
     for name in dict.fromkeys(name for each in sites.values() for name in each.lists):
         values = {holder: lists[name] for holder, lists in holders.items() if lists.get(name)}
-        by_type = {isinstance(each[0], str): holder for holder, each in values.items()}
+        by_type = {isinstance(value, str): holder for holder, each in values.items() for value in each}
         if len(by_type) > 1:
             texts, numbers = by_type[True], by_type[False]
             raise InvalidConfig(

@@ -70,7 +70,7 @@ def _feature(
     elif branch.is_text or not table.is_numeric(name):
         values["kind"] = "text"
     if written is not None:
-        known = [each.item() if isinstance(each, np.generic) else each for each in written if not pd.isna(each)]
+        known = known_categories(written)
         _verify_written(table, name, branch, known)
         values |= {"categories": tuple(known), "is_written": True, "has_missing": len(known) < len(written)}
     elif united is not None:
@@ -80,6 +80,11 @@ def _feature(
         if branch.needs_categories:
             values["categories"] = tuple(united.values)
     return Feature(**values)
+
+
+def known_categories(written: Sequence[Any]) -> list[Any]:
+    """Return one list of `categories=` as plain values, without that for gaps."""
+    return [each.item() if isinstance(each, np.generic) else each for each in written if not pd.isna(each)]
 
 
 def _verify_written(table: Table, name: str, branch: Branch, written: Sequence[Any]) -> None:

@@ -12,7 +12,7 @@ from p2pfl.core.inputs import Feature, ListedBranch, ListedTransformer, Part
 from p2pfl.core.terms.shared import MAX_SHARED_NUMBERS
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.inputs.checks import Tell, check_categories, check_feature, check_written_categories, spoiled_totals
-from p2pfl.script.inputs.drafting import Place, drafted
+from p2pfl.script.inputs.drafting import Place, drafted, known_categories
 from p2pfl.script.inputs.fitted import BLURRED, fit_by_list, pooled_numbers
 from p2pfl.script.inputs.grids import EXTREME_WORDS, HISTOGRAM
 from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, is_plain_list, persons_by_value
@@ -113,6 +113,16 @@ class Fitting:
                     own = lists[number, feature] = self._own_list(table, feature, branch)
                     own.name = names.of(own.name, (self.kind, number))
         return lists
+
+    def other_written_categories(self, listed: ListedTransformer) -> dict[Place, Categories]:
+        """Return the script's `categories=` where they are not the listed ones, as when it computes them."""
+        others = {}
+        for number, (branch, entry) in enumerate(zip(self._layout.branches, listed.branches, strict=True)):
+            written = branch.encoder.categories if branch is not None and branch.has_written_categories else ()
+            for feature, values in zip(entry.features, written, strict=False):
+                if tuple(known := known_categories(values)) != feature.categories:
+                    others[number, feature.name] = Categories(known, len(known) < len(values), is_written=True)
+        return others
 
     @staticmethod
     def with_categories(listed: ListedTransformer, own: Mapping[Place, Categories]) -> ListedTransformer:

@@ -3,7 +3,7 @@
 import os
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -32,7 +32,7 @@ from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.own_results import own_results
 from p2pfl.script.role import ALONE, Role
 from p2pfl.script.stops import allowed_kinds
-from p2pfl.script.warning import warn, warn_of_data
+from p2pfl.script.warning import Mistake, warn, warn_of_data
 
 if TYPE_CHECKING:
     from p2pfl.script.inputs.fitting import Fitting
@@ -42,6 +42,12 @@ AFTER_JOIN = "{caller} is called after p2pfl.join; call it before"
 
 DISJOINT = "labels-differ"
 """The kind of mistake of a trial whose sites have no label in common."""
+_WITHHELD = Mistake(
+    "input-withheld",
+    "most rows have a rare value in {what}, as with ids, so this member gives the survey none, and a training may then "
+    "stop here",
+    "if they are no ids, send nothing yet, and give persons=, such as persons=frame.index",
+)
 
 
 def is_transformer(value: object) -> bool:
@@ -77,7 +83,7 @@ class Listing:
         person: in a survey, the column that the member's dataset names as its persons.
         role: the script's role in a trial.
         further: the values of other sites, which a trial adds to the script's own.
-        own_lists: what the script's calls have brought so far, by name.
+        own_lists: what the script's calls have brought so far, by name. Equal steps on equal columns share one.
     """
 
     entries: list[ListedTransformer]
@@ -90,7 +96,7 @@ class Listing:
     person: str | None = None
     role: Role | None = None
     further: Lists = field(default_factory=dict)
-    own_lists: dict[str, OwnList] = field(default_factory=dict)
+    own_lists: dict[str, list[OwnList]] = field(default_factory=dict)
     names: Names = field(default_factory=Names)
     _digests: dict[str, list[bytes]] = field(default_factory=lambda: defaultdict(list))
 
@@ -128,18 +134,27 @@ class Listing:
             InvalidConfig: a list has ids, or the script needs a value that too few rows have.
         """
         lists: Lists = {}
-        for own in self.own_lists.values():
-            if names is not None and not own.as_lists(()).keys() & set(names):
+        for calls in self.own_lists.values():
+            if names is not None and not calls[0].as_lists(()).keys() & set(names):
                 continue
-            if self.person is not None and own.persons is None and not own.is_written:
-                raise InvalidConfig(
-                    f"{own.caller}: the dataset names its persons, so a value in {own.what} needs {FEW_ROWS} of them; "
-                    f"add persons=frame[{self.person!r}]"
-                )
-            values = own.contributed()
-            own.stop_for_rare()
-            lists |= own.as_lists(values)
+            values = {value for own in calls for value in self._for_survey(own)}
+            frequent = values.intersection(value for own in calls for value in own.rows.keys() - own.rare)
+            for own in calls:
+                own.stop_for_rare(frequent)
+            verify_listable(list(values - {GAP}), calls[0].what, calls[0].caller)
+            lists |= calls[0].as_lists(values)
         return {name: values for name, values in lists.items() if names is None or name in names}
+
+    def _for_survey(self, own: OwnList) -> set[Any]:
+        if self.person is not None and own.persons is None and not own.is_written:
+            raise InvalidConfig(
+                f"{own.caller}: the dataset names its persons, so a value in {own.what} needs {FEW_ROWS} of them; "
+                f"add persons=frame[{self.person!r}]"
+            )
+        values = own.contributed()
+        if own.may_be_ids and own.rows.keys() - own.rare - values:
+            warn(replace(_WITHHELD, caller=own.caller).format(what=own.what))
+        return values
 
     def union_name(self, column: str, call: Hashable) -> str:
         """Return the name of the list for a call of `union`.
@@ -190,7 +205,10 @@ class Listing:
             categories = {place: self._own_categories(own) for place, own in own_lists.items()}
             # Only the union is listed, and another copy writes it. Until then, other sites need the columns.
             drafted = {place: each._replace(values=each.values[:1]) for place, each in categories.items()}
-            entry = fitting.with_categories(entry or self._appended(fitting.draft(drafted)), categories)
+            entry = entry or self._appended(fitting.draft(drafted))
+            written = fitting.other_written_categories(entry)
+            own_results.update(frozenset(each.values) for each in written.values())
+            entry = fitting.with_categories(entry, categories | written)
         elif entry is None:
             drafted = {place: self.drafted_categories(own) for place, own in own_lists.items()}
             entry = self._appended(fitting.draft(drafted))
@@ -213,7 +231,9 @@ class Listing:
         """Remember a list, and give a trial what this site contributes to it."""
         if self.role is not None and self.role.is_open("join") and own.name not in self.own_lists:
             raise InvalidConfig(AFTER_JOIN.format(caller=own.caller))
-        self.own_lists.setdefault(own.name, own)
+        self.own_lists.setdefault(own.name, []).append(own)
+        if self.is_survey:  # The guards run at `join`, when the script may no longer hold its table or dataset.
+            _ = own.origin
         if self.role is not None and (self._is_author or self.has_own_values):
             values = own.contributed(is_first=self._is_author)
             needed = own.rows.keys() - values if own.is_strict else set()

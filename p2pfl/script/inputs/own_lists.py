@@ -6,7 +6,7 @@ Invariant: `OwnList.contributed` is the only way by which they reach a trial's u
 import re
 import sys
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -42,7 +42,7 @@ _LONG = Mistake(
     "give a value for each row, or a dataset's classes",
 )
 _RARE_WRITTEN = Mistake(
-    "rare-category-listed",
+    RARE.kind,
     f"fewer than {FEW_ROWS} rows have {{values}} in {{what}}, and all whom you invite see the job's list",
     "if the script takes its list from your rows, write a public one instead",
 )
@@ -76,6 +76,12 @@ class OwnList:
     is_label: bool = False
     is_strict: bool = False
     takes_others: bool = False
+
+    @cached_property
+    def origin(self) -> tuple[str, dict[Any, int]] | None:
+        """The name and counts of the script's column from which a written list may come; None if it needs no check."""
+        values = set(self.rows)
+        return _held_column(values) if self.is_written and not (is_range(values) or _are_classes(values)) else None
 
     @property
     def values(self) -> list[Any]:
@@ -169,11 +175,11 @@ class OwnList:
 
     def _check_origin(self, values: set[Any]) -> None:
         """Check a written list like a column if the script holds one of its values, which may be its origin."""
-        if is_range(values) or _are_classes(values):
+        if self.origin is None:
             return
-        column, rows = _held_column(values)
-        is_from_rows = check_written(values, column, rows, self.caller)
-        if len(values) > MAX_WRITTEN and not is_from_rows:
+        is_long = len(values) > MAX_WRITTEN
+        is_from_rows = check_written(values, *self.origin, self.caller, tell=stop if is_long else warn)
+        if is_long and not is_from_rows:
             stop(replace(_LONG, caller=self.caller).format(count=len(values)))
 
 
@@ -235,7 +241,9 @@ def is_range(values: Collection[Any]) -> bool:
     return all(isinstance(each, int) for each in values) and max(values) - min(values) < len(values)
 
 
-def check_written(written: Collection[Any], column: str, rows: Mapping[Any, int], caller: str) -> bool:
+def check_written(
+    written: Collection[Any], column: str, rows: Mapping[Any, int], caller: str, tell: Callable[[Mistake], None] = warn
+) -> bool:
     """Check a written list like a column's own values if these are half of it, since `unique()` may have made it."""
     counts = {value: count for value, count in rows.items() if value in written}
     if 2 * len(counts) < len(written):
@@ -243,7 +251,7 @@ def check_written(written: Collection[Any], column: str, rows: Mapping[Any, int]
     what = f"column {column!r}"
     verify_no_id(column, counts, what, caller, is_written=True)
     if rare := [value for value, count in counts.items() if count < FEW_ROWS]:
-        warn(replace(_RARE_WRITTEN, caller=caller).format(values=shown(rare), what=what))
+        tell(replace(_RARE_WRITTEN, caller=caller).format(values=shown(rare), what=what))
     return True
 
 

@@ -17,9 +17,11 @@ from sklearn.pipeline import Pipeline
 from sklearn.preprocessing import (
     Binarizer,
     FunctionTransformer,
+    LabelBinarizer,
     LabelEncoder,
     MaxAbsScaler,
     MinMaxScaler,
+    MultiLabelBinarizer,
     Normalizer,
     OneHotEncoder,
     OrdinalEncoder,
@@ -59,6 +61,10 @@ _ALLOWED = {
     TfidfTransformer: "norm use_idf smooth_idf sublinear_tf",
 }
 """The parameters that may differ from their defaults. Subclasses and later parameters may fit anything."""
+_BY_UNION = {
+    LabelBinarizer: "LabelBinarizer().fit(p2pfl.union(labels))",
+    MultiLabelBinarizer: "MultiLabelBinarizer(classes=p2pfl.union(column.explode())).fit(column)",
+}
 _STRATEGIES: dict[str, tuple[Part, ...]] = {
     "mean": ("count", "sum"),
     "median": ("histogram", "fractions"),
@@ -277,6 +283,8 @@ def _verify_allowed(step: Any) -> None:
             f"with {name} each site would get its own words, and a shared list of them can have a person's name; use "
             "make_pipeline(HashingVectorizer(n_features=2**14, alternate_sign=False), TfidfTransformer())"
         )
+    if type(step) in _BY_UNION:
+        raise refused(f"{name} needs only the classes of all members; write {_BY_UNION[type(step)]}")
     if type(step) not in _ALLOWED:
         allowed = ", ".join(each.__name__ for each in _ALLOWED)
         raise refused(f"{name} cannot be fitted from one sum; leave it out, or use {allowed}")

@@ -1,6 +1,7 @@
 """Compares a member's values with the job's list. Nothing is sent for that, so messages may quote them."""
 
 import sys
+import unicodedata
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -32,6 +33,8 @@ def check_unlisted(
         InvalidConfig: that stop; or an encoder would get an unknown value that it does not tolerate.
     """
     known = set(listed)
+    if not is_chosen:
+        _check_spellings(own, known, tell)
     unlisted = {value: rows for value, rows in own.rows.items() if value not in known}
     if not unlisted:
         return
@@ -65,6 +68,22 @@ def check_unlisted(
         tell_if_frequent(mistake, share, tell)
 
 
+def _check_spellings(own: OwnList, listed: set[Any], tell: Callable[[Mistake], None]) -> None:
+    """Tell of listed values that the union also has in another site's spelling. Both may be meant, as in codes."""
+    foreign = {_plain(value): value for value in sorted(each for each in listed - own.rows.keys() if type(each) is str)}
+    if not foreign:
+        return
+    doubled = {value: rows for value, rows in own.rows.items() if value in listed and _plain(value) in foreign}
+    doubled.pop(GAP, None)
+    if doubled and (own.is_label or sum(doubled.values()) >= WARNED_SHARE * sum(own.rows.values())):
+        value = max(doubled, key=doubled.__getitem__)
+        problem = (
+            f"this site has {value!a:.60} in {own.what}, and the job also lists {foreign[_plain(value)]!a:.60}, which "
+            "the model takes for another value"
+        )
+        tell(Mistake("input-spelling", problem, "if they mean the same, map them to one in the script", own.caller))
+
+
 def tell_if_frequent(mistake: Mistake, share: float, tell: Callable[[Mistake], None]) -> None:
     """Tell a mistake of many rows. One of a few is only printed."""
     if share >= WARNED_SHARE:
@@ -87,8 +106,8 @@ def _spelling(unlisted: Collection[Any], listed: Collection[Any]) -> str:
 
 
 def _plain(value: Any) -> str:
-    """Return a value without its case, spaces and type."""
-    text = "".join(str(value).split()).casefold()
+    """Return a value without its case, spaces, type and Unicode form, which differs in the file names of macOS."""
+    text = "".join(unicodedata.normalize("NFKC", str(value)).split()).casefold()
     try:
         return repr(float(text))
     except ValueError:

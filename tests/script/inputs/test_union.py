@@ -8,7 +8,7 @@ import pytest
 import torch
 from sklearn.compose import make_column_transformer
 from sklearn.impute import SimpleImputer
-from sklearn.preprocessing import LabelEncoder, OneHotEncoder, OrdinalEncoder
+from sklearn.preprocessing import LabelBinarizer, LabelEncoder, MultiLabelBinarizer, OneHotEncoder, OrdinalEncoder
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 import p2pfl
@@ -59,7 +59,8 @@ def test_where_persons_are_named_a_value_needs_five_of_them():
 
 def test_a_small_site_with_many_codes_contributes_none_unless_it_names_persons(tmp_path):
     codes = column("code", common=30, own=9, **{f"D{number}": 2 for number in range(30)})
-    assert surveyed(lambda: p2pfl.union(codes)) == {"code": []}
+    with pytest.warns(p2pfl.ScriptWarning, match="gives the survey none.*persons="):
+        assert surveyed(lambda: p2pfl.union(codes)) == {"code": []}
     assert surveyed(lambda: p2pfl.union(codes, persons=codes.index)) == {"code": ["common", "own"]}
     with first_copy(tmp_path):
         p2pfl.union(column("code", common=9))
@@ -232,3 +233,64 @@ def test_relabel_stops_for_an_example_whose_class_is_not_listed():
     with pytest.raises(ScriptStopped, match="the classes 'fox', which the list lacks"):
         p2pfl.relabel(whole, ["cat"])
     assert surveyed(lambda: p2pfl.relabel(whole, p2pfl.union(["cat"]))) == {"union": ["cat"]}
+
+
+def test_a_survey_finds_the_ids_of_a_table_that_the_script_has_dropped_since():
+    def load():
+        visits = pd.DataFrame({"patient_id": [f"P{7 * number}" for number in range(30)] * 5})
+        return p2pfl.union(sorted(set(visits["patient_id"])))
+
+    with pytest.raises(InvalidConfig, match="like an id"):
+        surveyed(load)
+
+
+def test_a_survey_takes_the_many_classes_of_a_dataset_that_the_script_has_dropped_since():
+    def load():
+        dataset = Folders(*(f"species {number:03}" for number in range(300)))
+        p2pfl.union(dataset.classes)
+
+    assert len(surveyed(load)["union"]) == 300
+
+
+def test_a_long_list_from_a_column_does_not_bring_its_rare_values():
+    codes = column("code", rare=1, **{f"D{number}": 5 for number in range(120)})
+    with pytest.raises(ScriptStopped, match="'rare'"):
+        surveyed(lambda: p2pfl.union(sorted(set(codes))))
+
+
+def test_two_tables_with_one_column_s_name_both_contribute(tmp_path):
+    def script(tables):
+        encoders = [p2pfl.fit(OneHotEncoder(handle_unknown="ignore"), each.to_frame()) for each in tables]
+        return list(encoders[0].categories_[0])
+
+    sites = {"a": [column(tea=5), column(gin=5)], "b": [column(ale=5), column(rum=5)]}
+    assert surveyed(lambda: script(sites["b"]))["item"] == ["ale", "rum"]
+    assert trial_of_sites(tmp_path, script, sites)[1] == ["ale", "gin", "rum", "tea"]
+
+
+def test_a_baseline_has_the_categories_that_its_own_script_has_written(tmp_path):
+    def script(items):
+        return list(p2pfl.fit(OneHotEncoder(categories=[p2pfl.union(items)]), items.to_frame()).categories_[0])
+
+    alone, listed = trial_of_sites(tmp_path, script, {"a": column(tea=5), "b": column(ale=5, gin=5)})
+    assert (alone, listed) == ({"a": ["tea"], "b": ["ale", "gin"]}, ["ale", "gin", "tea"])
+
+
+@pytest.mark.parametrize(
+    ("own", "other"), [("cat", "Cat"), ("cat", "cat "), ("7", "7.0"), ("caf\xe9", "cafe\N{COMBINING ACUTE ACCENT}")]
+)
+def test_a_value_that_another_site_spells_otherwise_gets_a_warning(tmp_path, own, other):
+    with pytest.warns(p2pfl.ScriptWarning, match="which the model takes for another value") as caught:
+        trial_of_sites(tmp_path, p2pfl.union, {"a": [own, "dog"], "b": [other, "dog"]})
+    assert ascii(other) in str(caught[0].message)
+
+
+@pytest.mark.filterwarnings("error")
+def test_values_that_a_site_itself_tells_apart_get_no_warning(tmp_path):
+    assert trial_of_sites(tmp_path, p2pfl.union, {"a": ["a", "A"], "b": ["A", "b"]})[1] == ["A", "a", "b"]
+
+
+@pytest.mark.parametrize("binarizer", [LabelBinarizer, MultiLabelBinarizer])
+def test_the_refusal_of_a_binarizer_names_union(binarizer):
+    with pytest.raises(InvalidConfig, match=r"Binarizer\(.*p2pfl\.union\("):
+        surveyed(lambda: p2pfl.fit(binarizer(), column(tea=5)))

@@ -68,7 +68,7 @@ def verify_fits(lists: Lists, terms: SurveyTerms) -> None:
     if missing := [name for name in terms.lists if name not in lists]:
         raise InvalidConfig(
             f"the survey asks for the list {missing[0]!r}, which this script does not make; use the script that it was "
-            "proposed for"
+            "proposed for, and if that selects columns by their type, read this one with dtype="
         )
     if unlisted := sorted(lists.keys() - set(terms.lists)):
         raise InvalidConfig(f"the survey does not ask for the list {unlisted[0]!r}; leave it out")
