@@ -25,7 +25,7 @@ _SUMMED: dict[Part, str] = {
     "extremes": "each member's lowest and highest value to about 0.1 % or better, but not whose they are",
     "categories": "the number of rows in each category, which shows whether any row has a listed value",
     "documents": "the number of texts",
-    "frequencies": "the number of texts with each hashed word, which can show that no member's text has a guessed word",
+    "frequencies": "the number of texts with each hashed word, which can show whether any text has a guessed name",
 }
 
 
