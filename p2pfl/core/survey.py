@@ -73,12 +73,13 @@ class SurveyCharter(BaseCharter):
 class _ValuesFile(Settings):
     format: Literal[1]
     lists: Annotated[dict[Text, Annotated[list[Value], Field(max_length=MAX_CATEGORIES)]], Field(max_length=MAX_LISTS)]
+    salt: Text = ""
 
 
-def lists_content(lists: Mapping[str, Iterable[Value]]) -> bytes:
+def lists_content(lists: Mapping[str, Iterable[Value]], salt: str = "") -> bytes:
     """Return the content of `VALUES_FILE`. It is ASCII, and does not depend on the order of names or values."""
     ordered = {name: sorted(set(values), key=_rank) for name, values in sorted(lists.items())}
-    return json.dumps({"format": 1, "lists": ordered}, indent=1).encode() + b"\n"
+    return json.dumps({"format": 1, "lists": ordered} | ({"salt": salt} if salt else {}), indent=1).encode() + b"\n"
 
 
 def _rank(value: Value) -> tuple[bool, Value]:

@@ -1,14 +1,14 @@
 """Surveys among members without peers. `finish` stands in for their processes and for the sum."""
 
 from p2pfl.core.ledger import End
-from p2pfl.core.survey import VALUES_FILE, lists_content
+from p2pfl.core.survey import VALUES_FILE
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.jobs.survey.files import hand_over
 from p2pfl.node.jobs.survey.job import KIND
-from p2pfl.node.jobs.survey.run import own_table, union_of
+from p2pfl.node.jobs.survey.run import own_table, result_content
 
 SURVEY = {"kind": "survey", "lists": ["classes"], "size": 256}
 HOSTILE = "=1+1 <b>\x1b[2J\N{RIGHT-TO-LEFT OVERRIDE}\nnext: rm"
@@ -45,7 +45,7 @@ def finish(banks, job, total=None):
         bank = banks[name]
         own_job = bank.job(job.id).in_force()
         path = own_job.folder / VALUES_FILE
-        path.write_bytes(lists_content(union_of(own_job, total)))
+        path.write_bytes(result_content(own_job, total))
         JobFolder(own_job.folder).begin()
         JobFolder(own_job.folder).keep_result(Result(KIND.digest_of(path)))
         end = End(job=job.id, outcome="done", result=KIND.digest_of(path))

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.survey import lists_content
+from p2pfl.core.survey import VALUES_FILE, lists_content
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.consortium.followed_commands import command_of, following
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -18,6 +18,7 @@ from p2pfl.node.disk.inputs_file import write_trial_lists
 from p2pfl.node.disk.trial_files import TrialCommand, write_command
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.survey.files import hand_over, own_values
+from p2pfl.node.jobs.survey.job import KIND
 from p2pfl.node.jobs.survey.run import own_table, union_of
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT
 from p2pfl.node.upkeep.cleaning import all_leftovers, remove
@@ -258,3 +259,9 @@ def test_cleaning_removes_all_values(banks):
     remove(leftovers)
     assert not [path for path in folder.rglob("*") if path.is_file() and b"cat" in path.read_bytes()]
     assert not (folder / "run").exists()
+
+
+def test_the_hash_in_the_ledger_does_not_follow_from_the_values(banks):
+    first, second = (finish(banks, in_force(banks)).finished() for _ in range(2))
+    assert KIND.result(first) == KIND.result(second)
+    assert KIND.digest_of(first.folder / VALUES_FILE) != KIND.digest_of(second.folder / VALUES_FILE)

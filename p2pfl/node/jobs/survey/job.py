@@ -7,7 +7,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import Lists
 from p2pfl.core.settings import validate
-from p2pfl.core.survey import MAX_BYTES, VALUES_FILE, SurveyCharter, SurveyTerms, lists_content
+from p2pfl.core.survey import MAX_BYTES, VALUES_FILE, SurveyCharter, SurveyTerms
 from p2pfl.core.text import counted, quoted
 from p2pfl.core.verdict import Judgment
 from p2pfl.gossip.exact_sum.study import MAX_MEMBERS
@@ -97,7 +97,7 @@ class Survey(Kind[SurveyCharter]):
 
         path = job.folder / VALUES_FILE
         if not path.exists():
-            write_atomic(path, lists_content(surveyed(job, runtime)), KEY_MODE)
+            write_atomic(path, surveyed(job, runtime), KEY_MODE)
         return Result(self.digest_of(path), rounds=1)
 
     def max_result_bytes(self, job: OwnJob[SurveyCharter]) -> int:  # noqa: ARG002

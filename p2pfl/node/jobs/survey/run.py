@@ -2,12 +2,13 @@
 
 import os
 import time
+from hashlib import sha256
 
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.inputs import Lists
-from p2pfl.core.survey import SurveyCharter
+from p2pfl.core.survey import SurveyCharter, lists_content
 from p2pfl.crypto.keyring import Signer
 from p2pfl.crypto.suite import suite
 from p2pfl.crypto.union_table import Table, Unreadable
@@ -28,8 +29,8 @@ PATIENCE = 14 * 86_400.0
 _TABLE = "table"
 
 
-def surveyed(job: OwnJob[SurveyCharter], runtime: Runtime) -> Lists:
-    """Return the union of all members' lists.
+def surveyed(job: OwnJob[SurveyCharter], runtime: Runtime) -> bytes:
+    """Return the content of the file with the union of all members' lists.
 
     Raises:
         JobFailed: the total cannot be read.
@@ -40,7 +41,12 @@ def surveyed(job: OwnJob[SurveyCharter], runtime: Runtime) -> Lists:
         time.sleep(POLL_SECONDS)
     runtime.progress("waits for the other members' scripts")
     total = _total(job, runtime, own_table(job, own, runtime.signer))
-    return union_of(job, total)
+    return result_content(job, total)
+
+
+def result_content(job: OwnJob[SurveyCharter], total: Table) -> bytes:
+    """Return the union with a salt that only the job's members know, since the whole consortium sees its hash."""
+    return lists_content(union_of(job, total), salt=sha256(total.astype("<i8").tobytes()).hexdigest())
 
 
 def own_table(job: OwnJob[SurveyCharter], own: Lists, signer: Signer) -> Table:
