@@ -183,6 +183,7 @@ def round_seconds(rounds: int, steps: int) -> tuple[list[float], list[float]]:
                     step(model, optimizer, (torch.randn(32, 3, 32, 32), torch.randint(10, (32,))))
                 measure()
                 trained.append(time.perf_counter() - training_began)
+            own.store(number)
             inside = time.perf_counter() - began - trained[-1]
             model.load_state_dict({name: (each + average[name]) / 2 for name, each in model.state_dict().items()})
             began = time.perf_counter()

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.script.links.peer_link import Resumable
-from p2pfl.script.mistakes.end_check import EndCheck
+from p2pfl.script.mistakes.end_check import EndCheck, is_deployed
 from p2pfl.script.mistakes.written_files import NO_MODELS, entries_in
 from p2pfl.script.role import own_output
 from p2pfl.script.warning import Mistake, warn
@@ -64,17 +64,13 @@ class EndReport:
         if has_saved is None and self._earlier_files:
             has_saved = not _output_files() <= self._earlier_files
         # Files such as `best.pt` and `epoch-3.pt` are older on purpose, but `model.pt` is the one that gets deployed.
-        deployed = {each for each in self._earlier_files if each[0].stem == "model" and _is_at_top(each[0])}
+        deployed = {each for each in self._earlier_files if is_deployed(each[0])}
         if deployed and deployed & _output_files():
             has_saved = False
         if self.is_repeat and has_saved is False:
             warn(STALE_FILES)
         elif has_saved or not self.has_open_pass:
             self._link.note_end()
-
-
-def _is_at_top(path: Path) -> bool:
-    return (output := own_output()) is not None and path.parent == output.resolve()
 
 
 def _output_files() -> set[tuple[Path, int]]:

@@ -104,6 +104,7 @@ class OwnStatistics:
         """None if the job averages no statistics, or has DP."""
         self._sampled: dict[str, str] = {}
         """By name, the keys of small parameters. They tell models apart whose averaged statistics are equal."""
+        self._trained: Mapping[str, RawTensor] = {}
         self._has_told_trial = False
         self._watch = watch
 
@@ -154,7 +155,12 @@ class OwnStatistics:
             yield
             self._weights.marks(self._layers.keys)  # refuses a model that has lost one, or changed its shape
             self._layers.look_at(self._weights.model)
-        self._link.store_statistics(self._layers.own_after_round() or {}, round + 1)
+        self._trained = self._layers.own_after_round() or {}
+
+    def store(self, round: int) -> None:
+        """Keep the statistics of a round that has passed all checks. A stopped one's would spoil the next script's."""
+        if self._link is not None and self._layers is not None:
+            self._link.store_statistics(self._trained, round + 1)
 
     def evaluate(self, evaluation: Evaluation, request: Evaluate, stage: str) -> Evaluated:
         """Evaluate a model that has just been loaded. What others get is measured with the averaged statistics."""

@@ -394,6 +394,7 @@ class Session:
                 self.watch.note_trained(request, message)
                 self._first_update.check(self.terms, request, message)
                 self._replaced.note_trained(request, message)
+                self._statistics.store(request.round)
                 self.evaluation.forget()
                 stage = f"after round {request.round + 1} of {self.training.rounds}"
             else:

@@ -65,6 +65,15 @@ def uploads(make, work=train, **options):
     return [answer["tensors"] for answer in peer.answers]
 
 
+def test_a_stopped_round_leaves_no_statistics_to_the_corrected_script():
+    peer = KeepingStandIn(network(), 2)
+    with pytest.raises(InvalidConfig, match="--allow model-unchanged"):
+        run(network(), peer, lambda model: model(1000 * BATCHES[0]), own_statistics=True)
+    peer.numbers = [1]  # The others have gone on.
+    peer.tensors["0.weight"] = peer.tensors["0.weight"] + 1
+    assert_close(run(network(), peer, own_statistics=True)[-1], alone(None, 1))
+
+
 @pytest.mark.parametrize("norm", NORMS.values(), ids=NORMS)
 def test_the_script_sees_the_statistics_that_it_would_have_alone(norm):
     model = network(norm)

@@ -229,6 +229,19 @@ def test_local_weights_fail_the_script_unless_a_file_has_a_global_model(records,
     assert [each.outcome for each in records] == [outcome]
 
 
+def test_local_weights_in_the_file_that_hooks_deploy_fail_the_script_beside_a_global_model(records, monkeypatch):
+    monkeypatch.setenv(SERIES_OUTPUT, str(Path.cwd()))
+    model, optimizer = with_optimizer()
+    with peer_of(2).as_peer():
+        for _ in p2pfl.join("a", model, keep=[optimizer]):
+            train(model, optimizer)
+            torch.save(model.state_dict(), "model.pt")
+    torch.save(model.state_dict(), "last.pt")
+    with pytest.warns(p2pfl.ScriptWarning, match="model.pt"):
+        check_last_join()
+    assert [each.outcome for each in records] == ["stopped"]
+
+
 def test_each_kind_that_stops_has_a_row_in_the_reference():
     page = (Path(__file__).parents[2] / "docs/reference/training.md").read_text()
     rows = [

@@ -30,7 +30,7 @@ FOLLOW_FOLDER = "follow"
 RUN_FILE = "script-run.json"
 _CAUSES = {
     "few-averages": "most rounds had no average",
-    "saves-local": "your script has saved local weights, and no global model",
+    "saves-local": "your script has saved local weights in place of a global model",
     "untrained-result": "its result here is the initial model",
     "worse-result": "your held-out data finds its result worse than the initial model",
 }

@@ -94,7 +94,7 @@ class EndCheck:
     Attributes:
         has_restarted: whether the script's log shows a file or a completed round from an earlier start.
         has_saved_result: after `run`, whether a file has the job's result; None if no file has a known model.
-        has_only_local: after `run`, whether a file has local weights, and none has a global model.
+        has_only_local: after `run`, whether only local weights are saved, at all or in the file that is deployed.
     """
 
     def __init__(self, weights: Weights, keys: Sequence[str], *, checks_files: bool) -> None:
@@ -215,13 +215,14 @@ class EndCheck:
                 if excerpts:
                     _, kind = max((len(excerpts & each), model.kind) for each, model in self._models.items())
                     holders[kind].append(_described(path, files.lines.get(path)))
+                    self.has_only_local |= kind is Kind.LOCAL and is_deployed(path)
                 elif path in self._saved_in_loop and self._is_unknown_model(path, sizes[path]):
                     holders[Kind.OTHER].append(_described(path, files.lines.get(path)))
         if any(holders.values()):
             self.has_saved_result = bool(holders[Kind.RESULT])
         has_read_all = sum(sizes.values()) <= MAX_BYTES
         if local := holders[Kind.LOCAL]:
-            self.has_only_local = has_read_all and not (holders[Kind.GLOBAL] or holders[Kind.RESULT])
+            self.has_only_local |= has_read_all and not (holders[Kind.GLOBAL] or holders[Kind.RESULT])
             more = f", like {counted(len(local) - 1, 'other file')}" if local[1:] else ""
             return SAVES_LOCAL.format(file=local[0], more=more)
         if others := holders[Kind.OTHER]:
@@ -330,6 +331,11 @@ def _described(path: Path, line: str | None) -> str:
     folder = (own_output() or Path.cwd()).resolve()
     name = printable(str(path.relative_to(folder) if path.is_relative_to(folder) else path))
     return f"{name} (written at {line})" if line else name
+
+
+def is_deployed(path: Path) -> bool:
+    """Return whether a file is the `model.pt` or the like of the job's own output folder, which hooks deploy."""
+    return path.stem == "model" and (output := own_output()) is not None and path.parent == output.resolve()
 
 
 def check_last_join() -> None:
