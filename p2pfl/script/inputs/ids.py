@@ -9,6 +9,7 @@ from p2pfl.core.inputs import FEW_ROWS
 
 MANY_VALUES = 20
 """A guess: a column with fewer values is no id of persons."""
+GIVE_PERSONS = "give persons= each row's person, or persons=range(len(rows)) if each has one row"
 _ENDING = r"[^a-z]?(id|no|nr|num|number|code|key|name)?s?$"
 _PERSON = re.compile(
     r"^(id|name)" + _ENDING + r"|(^|[^a-z])(uid|uuid|mrn|ssn|iban|surname|email|phone|patient|subject|person|customer|"
@@ -27,7 +28,7 @@ def verify_no_id(column: str, rows: Mapping[Any, int], what: str, caller: str, *
     if are_mostly_single(rows):
         advice = "leave it out, or encode it by a public list without p2pfl"
         if not is_written:
-            advice = "leave it out; if it is none, give persons=, and let an encoder tolerate unknown values"
+            advice = f"leave it out; if it is none, let an encoder tolerate unknown values, and {GIVE_PERSONS}"
         if sum(rows.values()) == len(rows):
             advice = f"give a value for each row in place of unique(); if you have, {advice}"
         raise _like_an_id(rows, what, caller, advice)

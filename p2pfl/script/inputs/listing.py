@@ -3,7 +3,7 @@
 import os
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -25,14 +25,14 @@ from p2pfl.node.disk.inputs_file import read_limited, trial_lists
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, verify_listable
-from p2pfl.script.inputs.unlisted import check_unlisted
+from p2pfl.script.inputs.unlisted import check_unlisted, check_withheld
 from p2pfl.script.links.alone.plan import read_plan
 from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.own_results import own_results
 from p2pfl.script.role import ALONE, Role
 from p2pfl.script.stops import allowed_kinds
-from p2pfl.script.warning import Mistake, warn, warn_of_data
+from p2pfl.script.warning import warn, warn_of_data
 
 if TYPE_CHECKING:
     from p2pfl.script.inputs.fitting import Fitting
@@ -42,12 +42,6 @@ AFTER_JOIN = "{caller} is called after p2pfl.join; call it before"
 
 DISJOINT = "labels-differ"
 """The kind of mistake of a trial whose sites have no label in common."""
-_WITHHELD = Mistake(
-    "input-withheld",
-    "most rows have a rare value in {what}, as with ids, so this member gives the survey none, and a training may then "
-    "stop here",
-    "if they are no ids, send nothing yet, and give persons=, such as persons=frame.index",
-)
 
 
 def is_transformer(value: object) -> bool:
@@ -152,8 +146,7 @@ class Listing:
                 f"add persons=frame[{self.person!r}]"
             )
         values = own.contributed()
-        if own.may_be_ids and own.rows.keys() - own.rare - values:
-            warn(replace(_WITHHELD, caller=own.caller).format(what=own.what))
+        check_withheld(own, values)
         return values
 
     def union_name(self, column: str, call: Hashable) -> str:

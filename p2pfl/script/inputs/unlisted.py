@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.script.inputs.ids import GIVE_PERSONS
 from p2pfl.script.inputs.own_lists import GAP, OwnList, shown
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
@@ -14,6 +15,9 @@ KIND = "input-unlisted"
 WARNED_SHARE = 0.01
 STOPPED_SHARE = 0.05
 _SURVEY = "have all members' values collected with p2pfl propose --like TRIAL --survey"
+_LONG_TAIL = (
+    f"most rows have a rare value there, as with ids, so this site lists none; if they are no ids, {GIVE_PERSONS}"
+)
 _NEW_JOB = "a continued job keeps its list, so for these values run a new trial, and propose --like it"
 
 
@@ -50,9 +54,7 @@ def check_unlisted(
     elif is_chosen:
         advice = "have the job proposed from a trial with all values in categories="
     elif frequent_share and own.may_be_ids:
-        advice = (
-            f"most rows have a rare value there, as with ids, so this site lists none; give persons=, and {_SURVEY}"
-        )
+        advice = f"{_LONG_TAIL}; among real members, then {_SURVEY}"
     elif frequent_share:
         advice = _SURVEY
     elif own.is_strict:
@@ -82,6 +84,15 @@ def _check_spellings(own: OwnList, listed: set[Any], tell: Callable[[Mistake], N
             "the model takes for another value"
         )
         tell(Mistake("input-spelling", problem, "if they mean the same, map them to one in the script", own.caller))
+
+
+def check_withheld(own: OwnList, contributed: Collection[Any]) -> None:
+    """Stop a survey's script that withholds so many frequent values that the job from that survey could stop it."""
+    withheld = own.rows.keys() - own.rare - set(contributed)
+    share = sum(own.rows[value] for value in withheld) / (own.row_count or sum(own.rows.values()) or 1)
+    if share >= STOPPED_SHARE:
+        problem = f"{percent(share)} of the rows have {shown(withheld)} in {own.what}, which the survey would not get"
+        stop(Mistake(KIND, problem, _LONG_TAIL, own.caller))
 
 
 def tell_if_frequent(mistake: Mistake, share: float, tell: Callable[[Mistake], None]) -> None:

@@ -88,7 +88,7 @@ def fit(
 
 
 def secure_sum(
-    values: Mapping[str, Any], *, folder: str | Path | None = None, job: str | None = None
+    values: Mapping[str, Any], *, persons: Any = None, folder: str | Path | None = None, job: str | None = None
 ) -> dict[str, Any]:
     """Return the exact totals of these values over all members. Call it once, before `join` or a trainer's `fit`.
 
@@ -102,6 +102,7 @@ def secure_sum(
         values: by name, numbers, lists, or arrays of any framework, with the shapes that the job lists. Inner dicts
             and objects of pandas are added by label. At most 2,000,000 numbers under 200 names or labels.
             A value may also be a pair of a transformer and its rows, which is returned fitted as by `fit`.
+        persons: as for `fit`, for the rows of each pair that has an encoder.
         folder: as for `join`.
         job: as for `join`.
 
@@ -112,7 +113,7 @@ def secure_sum(
         InvalidConfig: a value is not as the job lists it, is not finite, is too large, or differs from one sent.
         RoundFailed: a member has not come within `deadlines.training`. The job stays open.
     """
-    return _pooled(values, folder, job, CALLER)
+    return _pooled(values, folder, job, CALLER, persons)
 
 
 def _pooled(

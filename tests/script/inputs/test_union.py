@@ -59,9 +59,13 @@ def test_where_persons_are_named_a_value_needs_five_of_them():
 
 def test_a_small_site_with_many_codes_contributes_none_unless_it_names_persons(tmp_path):
     codes = column("code", common=30, own=9, **{f"D{number}": 2 for number in range(30)})
-    with pytest.warns(p2pfl.ScriptWarning, match="gives the survey none.*persons="):
-        assert surveyed(lambda: p2pfl.union(codes)) == {"code": []}
-    assert surveyed(lambda: p2pfl.union(codes, persons=codes.index)) == {"code": ["common", "own"]}
+    with pytest.raises(ScriptStopped, match=r"39.4 %.*survey would not get.*persons=range\(len\(rows\)\)"):
+        surveyed(lambda: p2pfl.union(codes))
+    persons, pair = range(len(codes)), (OneHotEncoder(handle_unknown="ignore"), codes.to_frame())
+    assert surveyed(lambda: p2pfl.union(codes, persons=persons)) == {"code": ["common", "own"]}
+    assert surveyed(lambda: p2pfl.secure_sum({"x": pair}, persons=persons))["code"] == ["common", "own"]
+    few = column("code", own=5, **{f"D{number}": 2 for number in range(60)})
+    assert surveyed(lambda: p2pfl.union(few)) == {"code": []}
     with first_copy(tmp_path):
         p2pfl.union(column("code", common=9))
     with member_of(tmp_path), pytest.raises(ScriptStopped, match=r"'own'.*give persons="):
