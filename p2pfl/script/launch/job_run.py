@@ -18,6 +18,7 @@ from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.dataset_choice import dataset_for, lineage
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
 from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
@@ -28,8 +29,6 @@ from p2pfl.script.role import OUTPUT, SERIES_OUTPUT
 from p2pfl.script.runner import ERROR_FILE, LAUNCHER, Script, command_for, with_hash_seed
 
 OUTPUTS = Path("runs")
-_OF_FIT = "inputs/"
-"""Begins the names of the statistics that `p2pfl.fit` computes."""
 
 
 class Exit(NamedTuple):
@@ -79,11 +78,14 @@ def _own_sum(consortium: Consortium, job: str | None) -> str:
     A script may add noise to these numbers. If two sums had the same noise, their difference would have none.
     """
     home = consortium.file.home
-    charter = load_any_charter(home.charter_path) if job is None else consortium.job(job).terms().charter
+    terms = None if job is None else consortium.job(job).terms()
+    charter = load_any_charter(home.charter_path) if terms is None else terms.charter
     if not isinstance(charter, Charter) or charter.shared is None:
         return ""
-    has_list = charter.model.inputs is not None
-    if all(has_list and name.startswith(_OF_FIT) for name in charter.shared.statistics):
+    inputs = inputs_of(charter, home.charter_path.parent if terms is None else terms.files)
+    listed = () if inputs is None else inputs.transformers
+    of_fit = {f"{each.name}/{part}" for each in listed for branch in each.branches for part in branch.summed}
+    if charter.shared.statistics.keys() <= of_fit:
         return ""
     if job is None:
         return charter.hash().hex()

@@ -9,6 +9,7 @@ from safetensors.numpy import load_file
 
 from p2pfl.commands.job_models import newest_training
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.inputs import INPUTS_FILE, Inputs, ListedBranch, ListedTransformer
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.disk import shared_values
@@ -145,6 +146,16 @@ def test_two_sums_never_have_one_seed_for_their_noise_and_a_continued_job_keeps_
     assert seed_of(first) != seed_of(bank.propose(like=first, tell=print))
     without_sum = trial_in(tmp_path)
     assert seed_of(bank.propose(like=without_sum)) == seed_of(bank.propose(like=without_sum, title="next"))
+
+
+@pytest.mark.parametrize("summed", [(), ("count",)])
+def test_only_the_sums_of_a_listed_transformer_keep_the_dataset_s_seed(banks, tmp_path, summed):
+    trial = trial_in(tmp_path, inputs=INPUTS_FILE, shared={"statistics": {"inputs/count": {"type": "int64"}}})
+    listed = ListedTransformer(name="inputs", branches=(ListedBranch(steps="Step()", summed=summed),))
+    (trial / INPUTS_FILE).write_bytes(Inputs(format=1, transformers=(listed,)).content())
+    bank = banks["bank-a"]
+    first, second = (seed_variable(bank, bank.propose(like=trial, title=each, tell=print).id) for each in "ab")
+    assert (first == second) == bool(summed)
 
 
 def test_a_private_model_from_a_graph_is_evaluated_with_a_trial_s_metrics(banks, tmp_path):
