@@ -160,6 +160,18 @@ def test_two_surveys_that_differ_by_one_member_get_a_warning(tmp_path):
     assert "can show the own classes or categories of bank-d" in told[0]
 
 
+def test_a_second_survey_of_the_same_list_gets_a_warning(banks):
+    first = finish(banks, in_force(banks))
+    told = []
+    banks["bank-a"].propose({**SURVEY, "lists": ["ward"]}, tell=told.append)
+    assert not told
+    second = banks["bank-a"].propose(SURVEY, tell=print)
+    banks.carry()
+    banks["bank-b"].job(second.id).approve(tell=told.append)
+    (warning,) = (line for line in told if f"job {first.id[:8]} has surveyed your values before" in line)
+    assert not re.search("[a-z]+ [a-z]+", reword("zh", warning[warning.index("job ") :]))
+
+
 def test_a_restart_compares_the_values_and_keeps_the_first(banks):
     job = in_force(banks).in_force()
     hand_over(job.folder, {"classes": ["cat", "dog"]}, job.charter.survey)

@@ -15,6 +15,7 @@ from p2pfl.gossip.round.rules import MIN_MASKED
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.jobs.kind import (
     Checked,
+    EarlierJob,
     Fact,
     Family,
     Job,
@@ -82,7 +83,8 @@ class Survey(Kind[SurveyCharter]):
         if len(job.charter.members) > MAX_MEMBERS:
             raise InvalidConfig(f"a survey may have {MAX_MEMBERS} members; invite fewer with --member")
         surveys = [each for each in (*job.earlier(), *job.approved()) if family_of(each.kind) is Family.SURVEY]
-        return Checked(warnings=exposure_warnings(job, surveys, colluders=1, what="classes or categories"))
+        exposures = exposure_warnings(job, surveys, colluders=1, what="classes or categories")
+        return Checked(warnings=(*exposures, *_repetition_warnings(job.charter.survey, surveys)))
 
     def check(self, job: OwnJob[SurveyCharter]) -> Checked:
         """Check the terms. Only the script reads the data."""
@@ -120,6 +122,19 @@ class Survey(Kind[SurveyCharter]):
 
 
 KIND = Survey()
+
+
+def _repetition_warnings(terms: SurveyTerms, surveys: list[EarlierJob]) -> tuple[str, ...]:
+    """Warn if this member has given one of these lists before, or may have and no longer knows."""
+    for earlier in reversed(surveys):
+        given = own_values(earlier.folder)
+        may_have_given = earlier.is_own and earlier.result is not None
+        if may_have_given if given is None else given.keys() & set(terms.lists):
+            return (
+                f"job {earlier.id[:8]} has surveyed your values before; if only a few of your rows have changed since, "
+                "a value that comes or goes can show those rows",
+            )
+    return ()
 
 
 def result_warnings(job: OwnJob[SurveyCharter]) -> list[str]:
