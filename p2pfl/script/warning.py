@@ -35,6 +35,7 @@ class _Destination(threading.local):
     def __init__(self) -> None:
         self.store: Callable[[Mistake], None] | None = None
         self.early: list[Mistake] = []
+        self.reconnect: Callable[[], None] | None = None
 
 
 _destination = _Destination()
@@ -69,6 +70,8 @@ def record(mistake: Mistake) -> None:
         _destination.store(mistake)
     elif has_room(_destination.early, mistake):
         _destination.early.append(mistake)
+        if mistake.outcome == "stopped" and _destination.reconnect is not None:  # No further link will take it.
+            _destination.reconnect()
 
 
 def record_with(store: Callable[[Mistake], None]) -> None:
@@ -78,8 +81,12 @@ def record_with(store: Callable[[Mistake], None]) -> None:
         store(_destination.early.pop(0))
 
 
-def hold_records() -> None:
-    """Let mistakes wait for the next link. A closed one to another machine would lose them."""
+def hold_records(reconnect: Callable[[], None]) -> None:
+    """Let mistakes wait for the next link. A closed one to another machine would lose them.
+
+    A stop calls `reconnect`, which opens a link for it. Further ranks have had no `store`, and leave that to the first.
+    """
+    _destination.reconnect = None if _destination.store is None else reconnect
     _destination.store = None
 
 

@@ -321,6 +321,7 @@ class PeerLink:
             RoundFailed: a member is missing.
         """
         if isinstance(self._peer, JobPeer) and self._peer.survey:
+            forget_stops(self._run)
             self._peer.send_to_survey(values)
             return {}
         charter = self.terms().charter

@@ -3,12 +3,12 @@
 import os
 import sys
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.inputs import Lists
 from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.script.frameworks import has_several_ranks
@@ -136,8 +136,6 @@ def _pooled(
         own |= of_fitting
     totals = _summed_once(member, job, values_in(own), is_for_fit=True) if own else {}
     results = in_form_of(numbers, totals)
-    if member not in _joined:
-        hold_records()
     has_only_own_rows = ALONE in os.environ or (isinstance(member, Role) and member.mode == "local-only")
     for key, fitting in fittings.items():
         doubts: list[Mistake] = []
@@ -178,7 +176,6 @@ def _listing(member: Member, job: str | None, caller: str) -> Listing:
         else:
             with _link_for(member, job) as link:
                 _listings[member] = job, Listing.of_job(_terms_of(link))
-            hold_records()
     return _listings[member][1]
 
 
@@ -253,7 +250,19 @@ def _terms_of(link: Link) -> Terms:
     return terms
 
 
-def _link_for(folder: Path, job: str | None) -> AbstractContextManager[Link]:
+@contextmanager
+def _link_for(folder: Path, job: str | None) -> Iterator[Link]:
+    def reconnect() -> None:
+        with suppress(P2pflError, OSError), open_link(folder, job) as link:  # The script's error is the stop.
+            link.terms()
+        hold_records(reconnect)
+
+    with _opening(folder, job) as link:
+        yield link
+    hold_records(reconnect)
+
+
+def _opening(folder: Path, job: str | None) -> AbstractContextManager[Link]:
     if "torch" in sys.modules and has_several_ranks():
         from p2pfl.script.links.ranks.meeting import open_ranks_sum_link  # noqa: PLC0415 - imports torch
 

@@ -19,6 +19,8 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
+from p2pfl.node.disk.home import open_home
+from p2pfl.node.disk.mistakes_file import Mistake, last_stop
 from p2pfl.node.jobs.training.script.channel import connect
 from p2pfl.node.jobs.training.script.messages import (
     Evaluated,
@@ -36,6 +38,8 @@ from p2pfl.script.links.ranks import meeting
 from p2pfl.script.links.remote import link, server, wire
 from p2pfl.script.links.remote.wire import GREETING, HEARTBEAT, MESSAGE, Wire, encode
 from p2pfl.script.sharing import statistics
+from p2pfl.script.stops import ScriptStopped, stop
+from p2pfl.script.warning import _Destination
 from tests.models.joining import InThread, banks
 from tests.script.paying_peer import Paying, make_members
 from tests.script.pipes import Pipes, pipe
@@ -421,6 +425,20 @@ def test_a_first_connection_is_tried_again_only_if_ssh_itself_fails(monkeypatch,
     with pytest.raises(InvalidConfig, match="did not reach"):
         train(model)
     assert (tmp_path / "tried").read_text() == "\n" * attempts
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_stop_before_join_reaches_the_job_s_record(pipes, tmp_path, monkeypatch, is_remote):
+    folder = make_members(tmp_path)[0]
+    pipes.opener = lambda job: peer_link.open_link(folder, job)
+    monkeypatch.setattr(statistics, "_listings", {})
+    monkeypatch.setattr("p2pfl.script.warning._destination", _Destination())
+    if not is_remote:
+        monkeypatch.setattr(statistics, "open_link", peer_link.open_link)
+    statistics.listing_for(folder, None, "p2pfl.union")
+    with pytest.raises(ScriptStopped):
+        stop(Mistake("input-unlisted", "the list lacks a label", "", "p2pfl.union"))
+    assert last_stop(open_home(folder).run_path).kind == "input-unlisted"
 
 
 def test_statistics_and_metrics_pass_the_link(pipes, model):
