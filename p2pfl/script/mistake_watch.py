@@ -99,6 +99,7 @@ class MistakeWatch:
         self._key_of_name = key_of_name
         self._is_first_rank = is_first_rank
         self._given: set[str] = set()
+        self._given_as_certain: set[str] = set()
         self._folder = WorkingFolder()
         self._uses_output = False
         self._own: Samples | None = self._samples()
@@ -326,7 +327,8 @@ class MistakeWatch:
 
     def expect_no_training(self) -> None:
         """Note that the script makes rounds without training, and has been told so."""
-        self._given |= {UNCHANGED.kind, ZERO_RATE.kind}
+        for kinds in (self._given, self._given_as_certain):
+            kinds.update((UNCHANGED.kind, ZERO_RATE.kind))
 
     def note_output(self) -> None:
         """Note that the script uses `federation.output`."""
@@ -394,7 +396,8 @@ class MistakeWatch:
                 self.note_output()
 
     def _report(self, mistake: Mistake, is_certain: bool = True) -> None:
-        if is_certain and mistake.kind not in self._given:
+        if is_certain and mistake.kind not in self._given_as_certain:  # An earlier guess does not excuse it.
+            self._given_as_certain.add(mistake.kind)
             self._given.add(mistake.kind)
             stop(mistake)
         self._warn(mistake)

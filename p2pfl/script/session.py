@@ -91,7 +91,6 @@ class Session:
         own_statistics: bool | None = None,
         has_trainer: bool = False,
     ) -> None:
-        begin_anew()
         self._has_judged_result = False
         self._link = link
         self.weights = weights
@@ -125,6 +124,7 @@ class Session:
         self.evaluation = Evaluation(weights, evaluate, self._ranks)
         self._loss_buffers = LossBuffers(weights)
         self._read_charter()
+        begin_anew(self.terms.initial)
         self.watch = MistakeWatch(
             weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
         )
@@ -251,7 +251,7 @@ class Session:
             self._end_private()
             self.end_report.has_result &= not has_failed
             self.watch.leave(has_failed=has_failed)
-            standing.hides_rows = False
+            standing.hides_rows = standing.is_joined = False
 
     def _all_rounds(self) -> Generator[int, None, None]:
         self.disconnect()
@@ -481,10 +481,12 @@ class Session:
             examples = partitioned_examples()
             warn_of_several_lengths()
         personal = self._read(self._reshaped_personal)
+        # Before 0.11.0, DP-SGD came with the promise that these hashes stay at the member.
+        hides_same = self.terms.only_warns and self.terms.charter.is_private_script
         return Hello(
             examples,
             self.evaluation.is_on,
-            self.digests,
+            {} if hides_same else self.digests,
             personal,
             script=script_name(),
             code=self._code,

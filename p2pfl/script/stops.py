@@ -32,23 +32,28 @@ class _Standing(threading.local):
         only_warns: see `Terms.only_warns`.
         hides_rows: whether the script has joined a real job with DP, whose other members would notice a stop.
         stopped_by: what has stopped it since it called `join`.
+        job: the initial model's path in the job that it has joined last, which tells that job from others.
+        is_joined: whether that `join` is still open.
     """
 
     only_warns = False
     hides_rows = False
     stopped_by: Mistake | None = None
+    job = ""
+    is_joined = False
 
 
 standing = _Standing()
-_failures: dict[int, Mistake] = {}
-"""By thread, what has made its last `join` end without a right model."""
+_failures: dict[tuple[int, str], Mistake] = {}
+"""By thread and job, what has made its last `join` end without a right model. A stop before `join` has no job."""
 os.register_at_fork(after_in_child=_failures.clear)
 
 
-def begin_anew() -> None:
-    """Note that this thread joins again, as a corrected cell of a notebook does."""
-    standing.stopped_by = None
-    _failures.pop(threading.get_ident(), None)
+def begin_anew(job: str) -> None:
+    """Note that this thread joins, perhaps again, as a corrected cell of a notebook does. Other jobs' failures stay."""
+    standing.stopped_by, standing.job, standing.is_joined = None, job, True
+    for each in ("", job):
+        _failures.pop((threading.get_ident(), each), None)
 
 
 def allow(*kinds: str) -> None:
@@ -84,7 +89,7 @@ def stop(mistake: Mistake) -> None:
     elif standing.only_warns:
         warn(mistake)
     else:
-        standing.stopped_by = _failures[threading.get_ident()] = mistake
+        standing.stopped_by = _failures[threading.get_ident(), standing.job if standing.is_joined else ""] = mistake
         record(replace(mistake, outcome="stopped"))
         raise error_for(mistake)
 
@@ -102,7 +107,7 @@ def fail_at_exit(mistake: Mistake) -> None:
     elif standing.only_warns:
         warn(mistake)
     else:
-        _failures.setdefault(threading.get_ident(), mistake)
+        _failures.setdefault((threading.get_ident(), standing.job), mistake)
         warn(replace(mistake, outcome="stopped"))
 
 
@@ -116,7 +121,8 @@ def reject_result(mistake: Mistake) -> None:
 
 def raise_failure() -> None:
     """Raise now what would fail the exit, unless `p2pfl run` has started the script. A notebook never exits."""
-    if "p2pfl.script.runner" not in sys.orig_argv and (mistake := _failures.pop(threading.get_ident(), None)):
+    key = threading.get_ident(), standing.job
+    if "p2pfl.script.runner" not in sys.orig_argv and (mistake := _failures.pop(key, None)):
         raise error_for(mistake)
 
 

@@ -30,6 +30,7 @@ from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.links.alone.plan import plan_for
 from p2pfl.script.links.peer_link import PeerLink, read_terms
 from p2pfl.script.links.ranks.link import RanksLink
+from p2pfl.script.privacy.gradient_watch import GradientWatch
 from p2pfl.script.stops import ScriptStopped
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.script.stand_in import Crash, StandIn
@@ -213,8 +214,8 @@ def test_no_row_ends_a_training_even_if_warnings_are_errors(peer, capsys, count)
 
 
 def test_it_learns_and_gives_the_hashes_of_same(peer, monkeypatch):
-    for seed, module in enumerate(("jobs.training.member_data", "script.privacy.steps")):  # the count, and the steps
-        monkeypatch.setattr(f"p2pfl.node.{module}.os", Mock(urandom=np.random.default_rng(seed).bytes))
+    for seed, module in enumerate(("node.jobs.training.member_data", "script.privacy.steps")):  # count and steps
+        monkeypatch.setattr(f"p2pfl.{module}.os", Mock(urandom=np.random.default_rng(seed).bytes))
     dataset = rows(900)
     federation = peer.script(dataset=dataset, same={"classes": [0, 1]})
     inputs, targets = dataset.tensors
@@ -324,6 +325,46 @@ def test_a_schedule_that_follows_a_metric_stops_the_script(peer, is_listed):
     ):
         federation.private(rows(), cross_entropy)
         next(iter(federation))
+
+
+def test_a_later_schedule_that_follows_a_metric_is_stopped_before_it_steers(peer):
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau
+
+    def steer(federation, _):
+        plateau(torch.optim.SGD(new_model().parameters())).step(1.0)
+        with pytest.raises(ScriptStopped, match="fixed schedule"):
+            plateau(torch.optim.SGD(federation.model.parameters())).step(1.0)
+
+    step = plateau.step
+    with pytest.raises(ScriptStopped):
+        peer.script(steer)
+    assert (peer.sent, plateau.step) == ([], step)
+
+
+def test_a_shrunk_gradient_under_adam_does_not_excuse_one_under_sgd():
+    watch = GradientWatch(model := nn.Linear(1, 1, bias=False))
+
+    def step(optimizer):
+        watch.arm()
+        model.weight.grad = torch.ones(1, 1)
+        watch.note_gradient()
+        model.weight.grad /= 1000
+        try:
+            optimizer(model.parameters()).step()
+        finally:
+            watch.release()
+
+    with pytest.warns(p2pfl.ScriptWarning):
+        step(torch.optim.Adam)
+    with pytest.raises(ScriptStopped, match="--allow gradient-shrunk"):
+        step(torch.optim.SGD)
+
+
+def test_a_job_from_an_earlier_release_still_sends_no_hash_of_same(peer, monkeypatch):
+    monkeypatch.setattr("p2pfl.script.links.peer_link._has_earlier_rounds", lambda _: True)
+    peer.rounds = 1
+    peer.script(same={"classes": [0, 1]})
+    assert not peer.link.hello.same
 
 
 def test_class_weights_move_the_sum_by_one_clip_at_most(peer):

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, forget_stops, last_stop, read_mistakes
 from p2pfl.node.disk.run_files import STOPS_FILE
-from p2pfl.script import stop_kinds, warning
+from p2pfl.script import stop_kinds, stops, warning
 from p2pfl.script.links import peer_link
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.role import SERIES_OUTPUT
@@ -240,6 +241,74 @@ def test_local_weights_in_the_file_that_hooks_deploy_fail_the_script_beside_a_gl
     with pytest.warns(p2pfl.ScriptWarning, match="model.pt"):
         check_last_join()
     assert [each.outcome for each in records] == ["stopped"]
+
+
+@pytest.mark.parametrize(("result", "outcome"), [("model.pt", "warned"), ("model.pth", "warned"), ("a.pt", "stopped")])
+def test_a_checkpoint_for_restarts_may_lie_beside_the_deployed_model(records, monkeypatch, result, outcome):
+    monkeypatch.setenv(SERIES_OUTPUT, str(Path.cwd()))
+    model, optimizer = with_optimizer()
+    with peer_of(2).as_peer():
+        for _ in p2pfl.join("a", model, keep=[optimizer]):
+            train(model, optimizer)
+            torch.save(model.state_dict(), "model.ckpt")
+    torch.save(model.state_dict(), result)
+    with pytest.warns(p2pfl.ScriptWarning, match="model.ckpt"):
+        check_last_join()
+    assert [each.outcome for each in records] == [outcome]
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl.ScriptWarning")
+@pytest.mark.parametrize("pause", [0, 1])
+def test_a_guess_about_one_schedule_does_not_excuse_a_short_one(pause):
+    model, optimizer = with_optimizer()
+    long, short = (lr_scheduler.CosineAnnealingLR(optimizer, length) for length in (40, 1))
+    with peer_of(8).as_peer(), pytest.raises(ScriptStopped, match="--allow schedule-length"):
+        for round in p2pfl.join("a", model, keep=[optimizer, long, short]):
+            train(model, optimizer)
+            long.step()
+            if round >= pause:
+                short.step()
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl.ScriptWarning")
+def test_a_near_jump_back_does_not_excuse_an_exact_one(records):
+    model, optimizer = with_optimizer()
+    peer = stand_in.StandIn(model, 4, lambda _, trained: trained + 1)
+    own = None
+    with peer.as_peer(), pytest.raises(ScriptStopped, match="--allow trains-alone"):
+        for round in p2pfl.join("a", model, keep=[optimizer]):
+            if own is not None:
+                model.load_state_dict({key: each + 0.01 * (round == 1) for key, each in own.items()})
+            train(model, optimizer)
+            own = {key: each.clone() for key, each in model.state_dict().items()}
+    assert [each.outcome for each in records if each.kind == "trains-alone"] == ["warned", "stopped"]
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl.ScriptWarning")
+def test_an_idle_copy_does_not_excuse_a_stale_teacher():
+    model, optimizer = with_optimizer()
+    idle, teacher = deepcopy(model), deepcopy(model).eval()  # noqa: F841 - `join` looks at the variables
+    peer = peer_of(2)
+    peer.tensors = peer.initial = {key: each + 1 for key, each in peer.tensors.items()}
+    with peer.as_peer(), pytest.raises(ScriptStopped, match="teacher has"):
+        for _ in p2pfl.join("a", model, keep=[optimizer]):
+            train(model, optimizer)
+
+
+@pytest.mark.parametrize("is_other_job", [False, True])
+def test_a_second_join_clears_only_the_failure_of_its_own_job(monkeypatch, is_other_job):
+    monkeypatch.setattr(stops, "_failures", {})
+    model, optimizer = with_optimizer()
+    with peer_of(2).as_peer(), pytest.warns(p2pfl.ScriptWarning), p2pfl.join("a", model, keep=optimizer) as federation:
+        next(iter(federation))
+    with pytest.raises(ScriptStopped):  # as in `fit`, which the script then corrects
+        stop(BY_ROWS)
+    peer = peer_of(1)
+    if is_other_job:
+        terms = replace(peer.terms(), initial="other/start.safetensors")
+        monkeypatch.setattr(peer, "terms", lambda: terms)
+    run_with(peer, lambda: None)
+    assert [each.kind for each in stops._failures.values()] == ["left-early"] * is_other_job
 
 
 def test_each_kind_that_stops_has_a_row_in_the_reference():

@@ -210,18 +210,21 @@ class EndCheck:
         if not (sizes := files.existing()):
             return None
         holders: dict[Kind, list[str]] = {kind: [] for kind in Kind}
+        deployed: dict[str, Kind] = {}
         for path, excerpts in self._excerpts_in(sizes).items():
             with suppress(OSError):
                 if excerpts:
                     _, kind = max((len(excerpts & each), model.kind) for each, model in self._models.items())
                     holders[kind].append(_described(path, files.lines.get(path)))
-                    self.has_only_local |= kind is Kind.LOCAL and is_deployed(path)
+                    deployed |= {path.suffix: kind} if is_deployed(path) else {}
                 elif path in self._saved_in_loop and self._is_unknown_model(path, sizes[path]):
                     holders[Kind.OTHER].append(_described(path, files.lines.get(path)))
         if any(holders.values()):
             self.has_saved_result = bool(holders[Kind.RESULT])
         has_read_all = sum(sizes.values()) <= MAX_BYTES
         if local := holders[Kind.LOCAL]:
+            # A `model.ckpt` beside the result may serve restarts.
+            self.has_only_local = deployed.get(".pt", max(deployed.values(), default=None)) is Kind.LOCAL
             self.has_only_local |= has_read_all and not (holders[Kind.GLOBAL] or holders[Kind.RESULT])
             more = f", like {counted(len(local) - 1, 'other file')}" if local[1:] else ""
             return SAVES_LOCAL.format(file=local[0], more=more)

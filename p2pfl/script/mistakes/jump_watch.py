@@ -48,7 +48,7 @@ _EXACT = 1e-4
 
 
 class JumpWatch:
-    """Watches a model's rounds, and reports once. `StaleGradients` gets to watch the same parameters.
+    """Watches a model's rounds, and warns and stops once each. `StaleGradients` gets to watch the same parameters.
 
     Args:
         state: returns the model's tensors by key.
@@ -65,7 +65,7 @@ class JumpWatch:
         self._pulling_optimizer = pulling_optimizer
         self._state = state
         self._optimizers = [each for each in keep if isinstance(each, torch.optim.Optimizer)]
-        self._has_reported = False
+        self._reports: set[Callable[[Mistake], None]] = set()
         self._gradients = StaleGradients()
         self._samples_before_average = self._samples()
         self._open_probes: list[_Probe] = []
@@ -81,7 +81,7 @@ class JumpWatch:
     @contextmanager
     def round(self, number: int) -> Iterator[None]:
         """Watch the training of a round, at whose start the model has the average."""
-        probes = self._open_probes = [] if self._has_reported else self._probes()
+        probes = self._open_probes = [] if stop in self._reports else self._probes()
         hooks = [probe.hook() for probe in probes]
         try:
             with self._gradients.round(self._watched()):
@@ -123,8 +123,9 @@ class JumpWatch:
         return probes
 
     def _report(self, report: Callable[[Mistake], None], mistake: Mistake) -> None:
-        self._has_reported = True
-        report(mistake)
+        if report not in self._reports:
+            self._reports.add(report)
+            report(mistake)
 
 
 class _Probe:

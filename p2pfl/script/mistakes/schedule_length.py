@@ -43,14 +43,15 @@ class ScheduleLengths:
         self._passes += 1
         moved = [(each, each.last_epoch - start) for each, start in self._starts if each.last_epoch > start]
         self._starts = [(each, start) for each, start in self._starts if each.last_epoch <= start]
+        found = []
         for schedule, steps in moved:
             # A first pause may be a warm-up, or the schedule's pace. Neither reading may fit.
             lengths = (_length_of(schedule) / steps + self._passes - 1, _length_of(schedule) / steps * self._passes)
             if all(abs(length - rounds) > _TOLERANCE * rounds for length in lengths):
-                length = counted(max(round(lengths[0]), 1), "round")
+                kind, length = type(schedule).__name__, counted(max(round(lengths[0]), 1), "round")
                 is_certain = max(lengths) < _FAR * rounds and not getattr(schedule, "end_factor", 0)
-                return OTHER_LENGTH.format(kind=type(schedule).__name__, length=length, rounds=rounds), is_certain
-        return None
+                found.append((OTHER_LENGTH.format(kind=kind, length=length, rounds=rounds), is_certain))
+        return max(found, key=lambda each: each[1], default=None)
 
 
 def _ends_of(schedule: Any) -> list[tuple[Any, dict[str, Any]]]:

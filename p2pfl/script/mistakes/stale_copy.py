@@ -81,7 +81,7 @@ class StaleCopyWatch:
         self._rounds += 1
         if self._rounds < _ROUNDS and not is_last:
             return None
-        for name, reference in list(self._copies):
+        for name, reference in sorted(self._copies, key=lambda each: not _is_fixed(each[1]())):  # certain ones first
             if (copy := reference()) is not None and (is_last or _is_fixed(copy)):
                 self._copies.remove((name, reference))
                 now = samples_of(copy, self._own, SAMPLE_SIZE)
@@ -90,8 +90,8 @@ class StaleCopyWatch:
         return None
 
 
-def _is_fixed(copy: nn.Module) -> bool:
-    return not (copy.training and any(each.requires_grad for each in copy.parameters()))
+def _is_fixed(copy: nn.Module | None) -> bool:
+    return copy is not None and not (copy.training and any(each.requires_grad for each in copy.parameters()))
 
 
 def _distance(one: Samples, other: Samples) -> float:

@@ -55,7 +55,7 @@ class GradientWatch:
         self._lengths: dict[Tensor, float] = {}
         """Of each parameter's last gradient. Only measured until a round's first step of an optimizer."""
         self._has_stepped = False
-        self._reported: set[Mistake] = set()
+        self._reported: set[tuple[object, Mistake]] = set()
 
     def arm(self) -> None:
         self.release()
@@ -93,8 +93,8 @@ class GradientWatch:
         return all(_gradient_length(each) * _MAX_SHRINKING < self._lengths[each] * scale for each in parameters)
 
     def _report(self, report: Callable[[Mistake], None], mistake: Mistake) -> None:
-        if mistake not in self._reported:
-            self._reported.add(mistake)
+        if (report, mistake) not in self._reported:
+            self._reported.add((report, mistake))
             report(mistake)
 
 

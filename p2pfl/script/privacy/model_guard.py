@@ -67,6 +67,7 @@ class ModelGuard:
             if parameter.requires_grad:
                 self._hooks.enter_context(parameter.register_hook(self._refuse_gradient))
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._verify_unused))
+        self._watch_plateaus()
         self._buffers = self._checksums()
 
     @contextmanager
@@ -90,6 +91,19 @@ class ModelGuard:
 
     def release(self) -> None:
         self._hooks.close()
+
+    def _watch_plateaus(self) -> None:
+        """Stop the step of one that the script makes later. torch has no hook for schedulers."""
+        step = ReduceLROnPlateau.step
+
+        def checked_step(schedule: ReduceLROnPlateau, *arguments: Any, **options: Any) -> None:
+            optimized = {each for group in schedule.optimizer.param_groups for each in group["params"]}
+            if not optimized.isdisjoint(self._model.parameters()):
+                stop(FOLLOWS_METRIC)
+            step(schedule, *arguments, **options)
+
+        setattr(ReduceLROnPlateau, "step", checked_step)  # noqa: B010 - mypy refuses to assign a method
+        self._hooks.callback(setattr, ReduceLROnPlateau, "step", step)
 
     def _checksums(self) -> dict[str, int]:
         return {name: checksum(buffer) for name, buffer in self._model.named_buffers()}
