@@ -131,8 +131,13 @@ def test_training_without_the_loop_warns():
 def test_frozen_weights_that_are_overwritten_are_named():
     model = network(1)
     model[0].requires_grad_(False)
-    with pytest.raises(ScriptStopped, match=r"frozen or constant 0\.weight, 0\.bias by"):
+    with pytest.warns(UserWarning, match=r"frozen or constant 0\.weight, 0\.bias by"):  # The job trains them.
         checkpoints_of(model)
+    model, of_job = network(1), network()
+    for each in (model, of_job):
+        each[0].requires_grad_(False)
+    with StandIn(of_job, 2).as_peer(), pytest.raises(ScriptStopped, match=r"frozen or constant 0\.weight"):
+        list(p2pfl.join("bank", model))
 
 
 def test_a_pretrained_model_that_an_untrained_one_overwrites_is_told_from_another_seed():
