@@ -304,8 +304,6 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
     if view.script_failure:
         return f"let your script save the final model: p2pfl run SCRIPT --config {folder} --job {short_id}"
     if needs_start_by_hand(job.consortium.file.home, view):
-        if family_of(view.kind) is Family.SURVEY:
-            return f"p2pfl run SCRIPT --config {folder} --job {short_id}"
         return script_step(str(job.consortium.file.home.path), short_id)
     has_enough_approvals = len(view.approved) >= view.min_members
     if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals and len(job.series()) == 1:

@@ -66,8 +66,9 @@ def protection_step(folder: str) -> str:
 
 def script_step(folder: str, job: str | None = None) -> str:
     """Return how to start the script that a job waits for, or else the charter's own training."""
-    for_job = "" if job is None else f", job={job!r}"
-    return f"start the script that calls p2pfl.join({folder!r}, model{for_job})"
+    if job is not None:
+        return f"p2pfl run SCRIPT --config {quoted(folder)} --job {job}"
+    return f"start the script that calls p2pfl.join({folder!r}, model)"
 
 
 def result_step(charter: BaseCharter | None, folder: str) -> str:

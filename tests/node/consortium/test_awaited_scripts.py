@@ -106,7 +106,7 @@ def test_jobs_and_status_name_the_awaited_member_or_the_own_script(job):
     steps.note(StateChanged(State.TRAINING, 0))
     for text in shown_after(ScriptLost("")):
         assert "waits for this member's script" in text
-        assert f"model, job='{job.id[:8]}')" in text
+        assert re.search(rf"p2pfl run SCRIPT --config \S+ --job {job.id[:8]}", text)
     steps.note(ScriptBack(""))
     for text in shown_after(Waiting(0, ("bank-c",), 3, 7200, training=True)):
         assert re.search(r"waits for bank-c to train in round 1, until .* \d\d:\d\d UTC", text)
