@@ -64,6 +64,7 @@ def pytest_runtest_teardown():
     if module := sys.modules.get("p2pfl.script.mistakes.end_check"):
         while module._due:
             module._due.popitem()[1].stop()
+        module.absent_labels.clear()
 
 
 def pytest_unconfigure():

@@ -1,7 +1,9 @@
-"""Remembers that `p2pfl.union` or `p2pfl.fit` has given a baseline or a survey its own values, and not the job's."""
+"""Remembers how the results of `p2pfl.union` and `p2pfl.fit` differ from the job's lists, or from the script's own."""
 
 own_results: set[frozenset[object]] = set()
-"""Each such list."""
+"""Each list that a baseline or a survey has got with its own values, and not the job's."""
+absent_labels: dict[str, set[object]] = {}
+"""By list, the job's labels that this member's rows lack."""
 
 
 def has_own_lists() -> bool:

@@ -21,6 +21,7 @@ from p2pfl.script.mistakes import end_check
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.mistakes.saves_log import logging_saves
 from p2pfl.script.mistakes.written_files import WRAPPED, WrittenFiles
+from tests.script.inputs.processes import first_copy, member_of
 from tests.script.stand_in import Crash, StandIn
 
 
@@ -105,6 +106,23 @@ def test_what_a_file_has_at_the_end_decides(how, last, warning):
             train(model)
     with pytest.warns(p2pfl.ScriptWarning, match=warning) if warning else nullcontext():
         check_last_join()
+
+
+@pytest.mark.parametrize(("own", "best_step"), [("ab", 1), ("abc", 1), ("ab", 3)])
+def test_an_earlier_best_model_is_named_at_a_member_that_lacks_a_class(tmp_path, own, best_step):
+    with first_copy(tmp_path):
+        p2pfl.union(list("abc"))
+    with member_of(tmp_path):
+        p2pfl.union(list(own))
+        model = network()
+        for step, is_global in steps(model):
+            if is_global:
+                torch.save(model, "last.pt")
+            if step == best_step:
+                torch.save(model, "model_best.pt")
+        is_doubtful = (own, best_step) == ("ab", 1)
+        with pytest.warns(p2pfl.ScriptWarning, match=r"model_best.*lack 'c'") if is_doubtful else nullcontext():
+            check_last_join()
 
 
 @pytest.mark.parametrize(("topology", "step"), [("groups", 0), ("ring", 1)])

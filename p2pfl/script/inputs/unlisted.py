@@ -8,6 +8,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.inputs.ids import GIVE_PERSONS
 from p2pfl.script.inputs.own_lists import GAP, OwnList, shown
+from p2pfl.script.own_results import absent_labels
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
 
@@ -37,6 +38,8 @@ def check_unlisted(
         InvalidConfig: that stop; or an encoder would get an unknown value that it does not tolerate.
     """
     known = set(listed)
+    if own.is_label:
+        absent_labels[own.name] = known - own.rows.keys() - {GAP}
     if not is_chosen:
         _check_spellings(own, known, tell)
     unlisted = {value: rows for value, rows in own.rows.items() if value not in known}

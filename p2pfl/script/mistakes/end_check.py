@@ -26,9 +26,10 @@ from p2pfl.script.mistakes.saves_log import SavesLog
 from p2pfl.script.mistakes.written_files import MAX_PATHS, WrittenFiles
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
+from p2pfl.script.own_results import absent_labels
 from p2pfl.script.role import own_output
 from p2pfl.script.stops import fail_at_exit
-from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.warning import Mistake, some, warn
 
 _ONLY_IF_GLOBAL = "validate, copy and save the model only after federation.step() has returned True"
 SAVES_LOCAL = Mistake(
@@ -46,6 +47,11 @@ RESULT_NOT_SAVED = Mistake(
     "result-not-saved",
     "the script has not saved the job's result: {file} has an earlier global model",
     "save the model after the loop too, or write the result with p2pfl export",
+)
+BEST_OF_OWN_CLASSES = Mistake(
+    "best-of-own-classes",
+    "{file} has an earlier global model, and this member's rows lack {labels}, so it may not have learned these yet",
+    "deploy the job's result, which p2pfl export writes, or let training.monitor choose by all members' rows",
 )
 LOCAL_WEIGHTS = Mistake(
     "local-weights",
@@ -211,12 +217,15 @@ class EndCheck:
             return None
         holders: dict[Kind, list[str]] = {kind: [] for kind in Kind}
         deployed: dict[str, Kind] = {}
+        earlier_bests: list[str] = []
         for path, excerpts in self._excerpts_in(sizes).items():
             with suppress(OSError):
                 if excerpts:
                     _, kind = max((len(excerpts & each), model.kind) for each, model in self._models.items())
                     holders[kind].append(_described(path, files.lines.get(path)))
                     deployed |= {path.suffix: kind} if is_deployed(path) else {}
+                    if kind is Kind.GLOBAL and "best" in path.name.lower():
+                        earlier_bests.append(holders[kind][-1])
                 elif path in self._saved_in_loop and self._is_unknown_model(path, sizes[path]):
                     holders[Kind.OTHER].append(_described(path, files.lines.get(path)))
         if any(holders.values()):
@@ -232,6 +241,8 @@ class EndCheck:
             return SAVES_OTHER.format(file=others[0])
         if holders[Kind.GLOBAL] and not holders[Kind.RESULT] and has_read_all:
             return RESULT_NOT_SAVED.format(file=holders[Kind.GLOBAL][0])
+        if earlier_bests and (labels := sorted(f"{each!r:.40}" for each in set().union(*absent_labels.values()))):
+            return BEST_OF_OWN_CLASSES.format(file=earlier_bests[0], labels=some(labels))
         return None
 
     def _excerpts_in(self, sizes: Mapping[Path, int]) -> dict[Path, Excerpts]:

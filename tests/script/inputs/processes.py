@@ -12,7 +12,7 @@ from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.node.disk.inputs_file import write_trial_lists
 from p2pfl.script.inputs.listing import Listing
 from p2pfl.script.links.opening import FOLDER
-from p2pfl.script.own_results import own_results
+from p2pfl.script.own_results import absent_labels, own_results
 from p2pfl.script.role import EVENTS_FILE, Role
 from p2pfl.script.sharing import statistics
 from p2pfl.trial.union import Collected, united, verify_suffices
@@ -48,6 +48,7 @@ def new_process(environment):
             yield
         finally:
             own_results.clear()
+            absent_labels.clear()
 
 
 def first_copy(folder, **options):
