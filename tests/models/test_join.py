@@ -77,6 +77,14 @@ def test_another_model_is_refused_with_the_first_difference(tmp_path, model, tol
         pass
 
 
+def test_a_member_with_other_classes_gets_a_step_for_this_job(tmp_path):
+    with (
+        pytest.raises(InvalidConfig, match=r"p2pfl\.relabel.*, or run a new trial with .*p2pfl\.union"),
+        p2pfl.join(banks(tmp_path, network())[0], network(5)),
+    ):
+        pass
+
+
 @pytest.mark.parametrize(
     ("as_arrays", "buffers", "tied"),
     [(False, ["weight"], {}), (False, [], {"weight": "running_var"}), (True, [], {"weight": "running_var"})],

@@ -12,7 +12,8 @@ from p2pfl.script.model.weights import Weights
 
 _SIZE_FROM_DATA = (
     "If the script takes this size from its data, a likely cause is a category or class that is missing at one member; "
-    "p2pfl.fit or p2pfl.union gives all members the same"
+    "write the proposer's list into the script, as in p2pfl.relabel(dataset, classes), or run a new trial with "
+    "p2pfl.fit or p2pfl.union, which give all members the same"
 )
 
 
