@@ -417,7 +417,7 @@ def _run_trials(context: typer.Context, settings: "TrialSettings", grid: dict[st
             write_trial_lists(folder, lists)
         write_hints(folder, HintTerms(names=read_hints(last).names, updates=tuple(updates)))
     say("")
-    _show_next(context, folder, settings, min((result.losing_sites for result in results.values()), key=len))
+    _show_next(context, folder, settings, min((result.objection for result in results.values()), key=len))
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
@@ -464,7 +464,7 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
     )
     if result.fault is not None:
         raise error_for(result.fault)
-    _show_next(context, folder, settings, result.losing_sites)
+    _show_next(context, folder, settings, result.objection)
 
 
 def _advice_lines(context: typer.Context, result: "Result") -> list[str]:
@@ -501,7 +501,7 @@ def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
             say(f"{'' if place else label:<12}{line}")
 
 
-def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", losing_sites: Sequence[str]) -> None:
+def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", objection: str) -> None:
     from p2pfl.node.disk.inputs_file import trial_lists
     from p2pfl.node.disk.trial_files import TrialCommand, write_command
     from p2pfl.script.arguments import numbers_in
@@ -510,8 +510,8 @@ def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", 
     if can_survey:
         words = shlex.split(_command_with(context, {"inputs": None}, ()))
         write_command(folder, TrialCommand(folder=str(Path.cwd()), words=tuple(words)))
-    if losing_sites:
-        say(f"next: another trial, since training alone is clearly better at {', '.join(losing_sites)}")
+    if objection:
+        say(f"next: another trial, since {objection}")
         return
     if can_survey and not settings.further_values:
         survey = f"p2pfl propose FOLDER --like {quoted(folder)} --survey"

@@ -58,6 +58,7 @@ class Result(Comparison):
         best_round: after how many rounds the global model was best by `training.monitor`.
         mistakes: the records behind those `warnings` that are about the script.
         fault: see `common_fault`.
+        failing_sites: with `--sites`, those at which a real job's script would end with an error.
         advice: on a large gap to the baseline.
         gains: with `--sites`, what each site gains over training alone, if that can be judged.
         own_statistics: the same with its own statistics of batch norm, for the sites that should keep these.
@@ -74,6 +75,7 @@ class Result(Comparison):
     best_round: int | None = None
     mistakes: Sequence[Mistake] = ()
     fault: Mistake | None = None
+    failing_sites: Sequence[str] = ()
     advice: Sequence[Advice] = ()
     gains: Mapping[str, Gain] = field(default_factory=dict)
     own_statistics: Mapping[str, Gain] = field(default_factory=dict)
@@ -92,9 +94,12 @@ class Result(Comparison):
         return lines
 
     @property
-    def losing_sites(self) -> list[str]:
-        """The sites that clearly do better alone."""
-        return [site for site, gain in self.gains.items() if gain.outcome == "loses"]
+    def objection(self) -> str:
+        """Why this trial should not become a job; empty if it may."""
+        if self.failing_sites:
+            return f"the script would fail at {', '.join(self.failing_sites)}, where the result is unusable"
+        losing = [site for site, gain in self.gains.items() if gain.outcome == "loses"]
+        return f"training alone is clearly better at {', '.join(losing)}" if losing else ""
 
     def stagnation(self) -> str:
         """Say so if no metric of the federated model has improved. Peers say that themselves, but only of `loss`."""

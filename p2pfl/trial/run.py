@@ -631,6 +631,7 @@ class Trial:
                 read_terms(self._folder / CHARTER_FILE), dict(zip(runs, records, strict=True)), self._settings.labels
             ),
             fault=common_fault(records),
+            failing_sites=[site for index, site in enumerate(self._settings.sites) if common_fault([records[index]])],
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
             sites={
                 site: site_rows(self._records("local-only")[index], runs[site], charter.training)

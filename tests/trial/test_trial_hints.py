@@ -71,3 +71,11 @@ def test_a_trial_in_which_a_site_clearly_loses_suggests_no_proposal(tmp_path, ca
     run._show(None, result, tmp_path, TrialSettings("train.py", {"training": {"rounds": 5}}))
     last = capsys.readouterr().out.splitlines()[-1]
     assert ("p2pfl propose" in last, "clearly better at north" in last) == (proposes, not proposes)
+
+
+def test_a_trial_whose_script_would_fail_at_a_site_suggests_no_proposal(tmp_path, capsys):
+    result = Result({"federated": {5: {}}}, 1.0, {}, (), failing_sites=["east"])
+    run._show(None, result, tmp_path, TrialSettings("train.py", {"training": {"rounds": 5}}))
+    assert (
+        capsys.readouterr().out.splitlines()[-1].startswith("next: another trial, since the script would fail at east")
+    )
