@@ -11,7 +11,6 @@ from p2pfl.commands.common import Changes, ScenarioName, refuse_options, say, sh
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.imports import without_collection
 from p2pfl.core.text import counted, quoted
-from p2pfl.node.disk.trial_files import JOB_FILE
 from p2pfl.report.progress_bar import progress_bar
 
 if TYPE_CHECKING:
@@ -218,6 +217,8 @@ def compare(
         )
         _compare_trials(runs, sites, metric, output, x=x or "seconds", mode=mode, target=target)
         return
+    from p2pfl.node.disk.trial_files import JOB_FILE
+
     if trial := next((folder for folder in runs if (folder / JOB_FILE).is_file()), None):
         raise InvalidConfig(f"{trial}: is a trial; add --sites TABLE, with each site's link and step_seconds")
     from p2pfl.lab.results.comparison import compare as compare_runs

@@ -60,6 +60,9 @@ def replay(
     save: Annotated[
         Path | None, typer.Option(help="Write the trace to this file, and print only how the run ended.")
     ] = None,
+    protection: Annotated[  # noqa: ARG001 - typer refuses any other level
+        int | None, typer.Option(min=4, max=4, help="With --seed: averaging.protection, whose only level is 4.")
+    ] = None,
     waits: Annotated[bool, typer.Option("--waits", help="With --seed: the same as --release 0.5.0.")] = False,
     noise: Annotated[float, typer.Option(min=0, help="With --seed: privacy.noise, for updates of norm 1.")] = 0.0,
     last_sum: Annotated[bool, typer.Option("--last-sum", help="With --seed: --waits and averaging.last_sum.")] = False,
@@ -99,7 +102,9 @@ def replay(
         "last_sum",
     )
     if trace is not None:
-        refuse_options(context, (*mix_options, "matrix", "release"), "applies to --seed, not to a trace's file")
+        refuse_options(
+            context, (*mix_options, "matrix", "protection", "release"), "applies to --seed, not to a trace's file"
+        )
     if matrix:
         refuse_options(context, mix_options, "does not apply to --matrix")
     else:

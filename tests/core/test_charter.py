@@ -47,6 +47,7 @@ TERMS = [path for path in leaves(charter_values()) if path[0] not in ("signature
 
 
 OPTIONAL = {
+    "hints",
     "privacy",
     "relays",
     "forwarding",

@@ -187,7 +187,7 @@ def test_whoever_is_too_late_for_round_0_gets_sound_moments_and_keeps_its_own(ta
     assert np.allclose(mean.numpy(), standards(three)[0], atol=1e-4)  # a later sum would show the late one's moments
 
 
-def test_all_are_in_one_group_before_and_after_training_only(task: Task) -> None:
+def test_all_are_in_one_group_before_training_and_from_its_last_round_on(task: Task) -> None:
     terms = charter(task, rounds=3, group_size=3)
     values = terms.model_dump()
     values["members"] = [
@@ -195,7 +195,7 @@ def test_all_are_in_one_group_before_and_after_training_only(task: Task) -> None
     ]  # fmt: skip
     wide = validate(Charter, values, "charter")
     plan = GroupPlan.for_peer(wide, wide.roster()[0])
-    assert [len(plan.groups(Round(number))) for number in range(4)] == [1, 3, 3, 1]
+    assert [len(plan.groups(Round(number))) for number in range(4)] == [1, 3, 1, 1]
     assert scaling_faults(MAX_GROUP, wide.task.all_member_rounds) == []
     (line,) = scaling_faults(MAX_GROUP + 1, wide.task.all_member_rounds)
     assert "set averaging.combine_groups = true, or scaling to charter" in line

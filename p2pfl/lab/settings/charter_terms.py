@@ -42,6 +42,7 @@ NOT_SIMULATED: Mapping[str, str] = {
     "contributions": "they are measured after the training, and need the consortium's ledger",
     "shared": "only scripts share statistics and metrics",
     "parameters": "only scripts have them",
+    "hints": "only scripts have them",
     "series": "a scenario is one training",
     "training.algorithm_file": "it follows from the file that training.algorithm names",
     "training.monitor": "it needs a script's shared metrics",

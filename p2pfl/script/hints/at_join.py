@@ -57,8 +57,8 @@ def look_at_variables(
     width = sizes.first.size
     frames = input_frames(held, width)
     if frames and not any(f"{each.name}.columns" in compared and has_numbers_for(each.value, width) for each in frames):
-        tell = warn if charter.privacy is None else warn_of_data
-        tell(_advised_for(charter, OWN_TABLE.format(name=frames[0].path[0])))
+        warn_of_table = warn if charter.privacy is None else warn_of_data
+        warn_of_table(_advised_for(charter, OWN_TABLE.format(name=frames[0].path[0])))
 
 
 def _compare_names(held: Sequence[Held], sizes: Sizes, charter: Charter, pooled: Sequence[Any]) -> Collection[str]:

@@ -149,7 +149,7 @@ class _Search:
 
 def _pooled_values(pooled: Sequence[Any]) -> list[set[Any]]:
     """Return the values of each union, and the classes and categories of each encoder."""
-    lists = [each for each in pooled if isinstance(each, list | tuple)]
+    lists: list[Any] = [each for each in pooled if isinstance(each, list | tuple)]
     for part in walk([{"pooled": list(pooled)}]):
         fitted = attributes_of(part.value)
         lists += [fitted.get("classes_"), *fitted.get("categories_", ())]

@@ -55,9 +55,12 @@ class Weights(Protocol):
 
     model: Any
     """The model, as `as_one_model` has returned it."""
-    keep: Sequence[Any]
     changed_after_step: set[str]
     """The keys of the tensors that keep their zeros in `add_outer_step`."""
+
+    @property
+    def keep(self) -> Sequence[Any]:
+        """The objects whose states a restart restores."""
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape of each tensor by key. A tied tensor is there under each of its keys."""

@@ -210,10 +210,12 @@ def test_the_charters_own_training_waits_for_the_confirmation(banks, monkeypatch
     process = AsyncMock(return_value=server.FINAL)
     monkeypatch.setattr(server, "run_process", process)
     monkeypatch.setattr(server, "Starts", Mock())
+    monkeypatch.setattr(server, "has_finished", lambda *_: process.called)
+    charter = Mock(averaging=Mock(has_low_protection=False))
 
     async def main():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(server._StandingPeer(file, print)._train, file.home, file.charter, trio.Event())
+            nursery.start_soon(server._StandingPeer(file, print)._train, file.home, charter, trio.Event())
             await trio.sleep(3)
             assert not process.called
             file.confirm()

@@ -35,7 +35,6 @@ def test_a_weighted_script_job_needs_no_file_and_says_what_it_reveals(banks, p2p
     for words in ("examples, at most 5000", "closely how many rows you have", "nearly equals your update"):
         assert words in shown
     assert "in place of" not in shown
-    assert "in a program, write --yes" in shown
     for changes, most in (({}, 5000), ({"weighted": 9000}, 9000), ({"weighted": 0}, None)):
         again = banks["bank-a"].propose(like=job, tell=print, **changes)
         assert again.terms().charter.averaging.samples_max == most

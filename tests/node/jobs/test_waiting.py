@@ -14,7 +14,7 @@ from p2pfl.core.trace import LinkChanged, State, StateChanged, Waiting
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.driving import AwaitedNeighbors
 from p2pfl.node.jobs.training.script.absence import watch_script
-from p2pfl.node.jobs.training.script.messages import Evaluated
+from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated, packed
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 from p2pfl.script.links.peer_link import PeerLink
 from tests.memory import MemoryNetwork, MemoryTransport
@@ -120,7 +120,7 @@ def test_a_waiting_script_prints_each_change_once(tmp_path, capsys):
         status.write()
         return bool(awaited)
 
-    channel = SimpleNamespace(send=len, is_silent_for=is_silent_for, receive=lambda: {"tensors": {}})
+    channel = SimpleNamespace(send=len, is_silent_for=is_silent_for, receive=lambda: packed(Evaluate()))
     link = PeerLink(SimpleNamespace(home=lambda: SimpleNamespace(run_path=tmp_path), connect=lambda: channel))
     link.connect()
     link.exchange(Evaluated({}), load=len)

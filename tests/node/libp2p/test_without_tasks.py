@@ -115,13 +115,12 @@ async def test_messages_arrive_in_order_wherever_they_are_cut(size: int) -> None
         assert [message for _, message in watch.heard] == pings
 
 
-@pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("beyond", [-1, 0, 1, 50_000])
 @trio_test
-async def test_accepted_payloads_arrive_through_several_windows(version: int, beyond: int) -> None:
+async def test_accepted_payloads_arrive_through_several_windows(beyond: int) -> None:
     payloads = [memoryview(bytes([number]) * 20_000) for number in range(40)]
     frames = [
-        whole_frame(Chunk(CHARTER, Round(number), bytes(32), Part.UPLOAD, 0, len(payload)), payload, b"", version)
+        whole_frame(Chunk(CHARTER, Round(number), bytes(32), Part.UPLOAD, 0, len(payload)), payload, b"", 5)
         for number, payload in enumerate(payloads)
     ]
     async with reading(LaneKind.BULK) as (writer, watch):

@@ -135,7 +135,7 @@ def test_a_guess_needs_a_lead_of_20_rows(path, cell, proof, rival, value):
 
 @pytest.mark.parametrize(
     ("row", "odd"),
-    [(b"%d,a,", b"1,a,b"), (b'"%d",1,a', b'"7",1,a'), (b'"%d",1,a', b"r,1,a"), (b"%d,K\xf6ln", b"1,\x81")],
+    [(b"%d,a,", b"1,a,b"), (b'"%d",1,a', b'"7",1,a'), (b'"%d",1,a', b"r,1,a"), ("%d,Köln".encode(), b"1,K\xf6ln")],
     ids=["spare separator", "equal row names", "unquoted row name", "code page"],
 )
 def test_one_row_decides_no_layout(path, row, odd):

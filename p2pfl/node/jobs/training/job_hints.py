@@ -1,7 +1,7 @@
 """A job's hints in a proposal, and in words for those who approve it."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.settings import validate
@@ -9,10 +9,12 @@ from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.text import printable
 from p2pfl.node.charter.inherited_clip import changes_of_updates
 from p2pfl.node.jobs.kind import Fact, Request
-from p2pfl.node.jobs.training.job_file import JobFile
+
+if TYPE_CHECKING:  # It loads networkx, which a standing peer does not need.
+    from p2pfl.node.jobs.training.job_file import JobFile
 
 
-def with_hints(draft: Charter, request: Request, given: JobFile, before: Charter | None) -> Charter:
+def with_hints(draft: Charter, request: Request, given: "JobFile", before: Charter | None) -> Charter:
     """Return the draft with the given hints or an earlier job's, as far as they hold, and tell what they reveal.
 
     They come from rows, and no noise covers them, so a job with DP has none.
