@@ -11,6 +11,8 @@ from p2pfl.core.terms.task import Sha256
 
 MAX_VARIABLES = 32
 VARIABLE = r"^[\w.]{1,120}$"
+_Variable = Annotated[str, Field(pattern=r"^[\w.]+$", max_length=120)]
+"""The same. With a count in the pattern, pydantic builds an automaton of 12 MB."""
 _BY_ROOT = 16
 _BY_STEPS = 2
 _LEAST = 4
@@ -61,9 +63,7 @@ class HintTerms(Settings):
         updates: the trial's longest update, or in a series each trial's. The one with the job's `parameters` counts.
     """
 
-    names: Annotated[dict[Annotated[str, Field(pattern=VARIABLE)], Sha256], Field(max_length=MAX_VARIABLES)] | None = (
-        None
-    )
+    names: Annotated[dict[_Variable, Sha256], Field(max_length=MAX_VARIABLES)] | None = None
     updates: Annotated[tuple[TrialUpdate, ...], Field(strict=False, max_length=MAX_SERIES)] | None = None
 
     def update_for(self, parameters: Parameters | None) -> TrialUpdate | None:

@@ -40,6 +40,7 @@ from tests.node.charter.versions import new_home, signed_by
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.sharing import trial_in
 from tests.node.libp2p.channels import meet
+from tests.pump import charter_for
 
 A, B, C, D = "bank-a", "bank-b", "bank-c", "bank-d"
 MOVED = "/ip4/127.0.0.1/tcp/4002"  # never dialed
@@ -210,8 +211,7 @@ def test_the_charters_own_training_waits_for_the_confirmation(banks, monkeypatch
     process = AsyncMock(return_value=server.FINAL)
     monkeypatch.setattr(server, "run_process", process)
     monkeypatch.setattr(server, "Starts", Mock())
-    monkeypatch.setattr(server, "has_finished", lambda *_: process.called)
-    charter = Mock(averaging=Mock(has_low_protection=False))
+    charter = charter_for(3, 4)
 
     async def main():
         async with trio.open_nursery() as nursery:
