@@ -13,10 +13,12 @@ from torch.nn.functional import cross_entropy
 import p2pfl
 from tests.combinations.problem import ADAM, MOMENTUM, RATE, frame_of, make_imputer, make_model, metrics_of, rows_of
 
+p2pfl.allow("worse-result")  # The metric `gap` is made to get worse, so that patience ends the job.
 site, loop, saving = int(sys.argv[1]), sys.argv[2], sys.argv[3]
 inputs, labels = map(torch.from_numpy, rows_of(site))
 if Path("../inputs.json").exists():
     frame = frame_of(site)
+    p2pfl.allow("input-order")  # It uses only the returned array, which has the job's order.
     inputs = torch.tensor(p2pfl.fit(make_imputer(), frame).transform(frame))
 start = load_file("../start.safetensors")
 is_large, has_norm = "base" in start, "norm.running_mean" in start

@@ -33,6 +33,7 @@ from p2pfl.node.consortium.views import SHORT, JobView, ListedJob, first_job_vie
 from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.model_comparison import read_comparison
+from p2pfl.node.disk.own_statistics import export_option
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.forwarders import forwarder_facts
@@ -311,7 +312,8 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
     if not (command := command_to_go_on(job.consortium.file, view)):
         return None
     if "--unfinished" in command:
-        command += f"; or p2pfl export {folder} model.safetensors --job {short_id} --unfinished"
+        run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
+        command += f"; or p2pfl export {folder} model.safetensors --job {short_id} --unfinished{export_option(run)}"
     return command if view.state is State.REFUSED else f"once that is mended, {command}"
 
 

@@ -171,6 +171,11 @@ def is_judged_with_own(run: Path) -> bool:
     return all((run / BATCH_NORM_FOLDER / name).exists() for name in (_EVALUATED, _LATEST))
 
 
+def export_option(run: Path) -> str:
+    """Return what an advised `p2pfl export` needs to write the model that the member has judged; may be empty."""
+    return " --own-statistics" if is_judged_with_own(run) else ""
+
+
 def carry_statistics(earlier_run: Path, run: Path) -> None:
     """Give a training the statistics of the one that it continues, which also belong to its first and best model."""
     earlier, folder = earlier_run / BATCH_NORM_FOLDER, run / BATCH_NORM_FOLDER

@@ -45,6 +45,7 @@ from p2pfl.node.disk.dataset import PERSON, Dataset, with_person
 from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
+from p2pfl.node.disk.own_statistics import export_option
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FIRST_LAYERS_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.shared_values import TOTALS, final_evaluation
@@ -356,7 +357,8 @@ class Training(Kind[Charter]):
             measured.append(f"on this member's held-out data: {figures}")
         if job.charter.contributions is not None:
             measured.append(f"each member's share: p2pfl contributions {quoted(job.home.path)} {job.id[:8]}")
-        return [*measured, f"next: {result_step(job.charter, quoted(job.home.path))} --job {job.id[:8]}"]
+        step = result_step(job.charter, quoted(job.home.path))
+        return [*measured, f"next: {step} --job {job.id[:8]}{export_option(run)}"]
 
 
 KIND = Training()
