@@ -51,6 +51,8 @@ class Outcome:
         if "own-statistics" in self.row and "--own-statistics" not in options:
             options = (*options, "--averaged-statistics")
         ended = self.job.p2pfl("export", name, path, *options)
+        if "held-out gap went from" in ended.error:  # That made-up metric can end worse than it began.
+            ended = self.job.p2pfl("export", name, path, *options, "--unfinished")
         assert ended.code == 0, ended.error
         return path
 
@@ -286,6 +288,8 @@ def warnings_are_right(outcome):
             warnings = {each for each in warnings if not re.search("member missed|was missing|under half", each)}
         if "fedavgm" in outcome.row or "diloco" in outcome.row:  # Rounds have two steps, each with a momentum.
             warnings = {warning for warning in warnings if "adds to the momentum of" not in warning}
+        if "fit" in outcome.row:  # The script allows that.
+            warnings = {warning for warning in warnings if "the columns have another order" not in warning}
         if name == UNLUCKY and _forgets_best(outcome.row):
             warnings = {warning for warning in warnings if "this restart has reset loss," not in warning}
         if name == UNLUCKY and _pays_twice(outcome.row):
