@@ -97,7 +97,7 @@ def test_the_hospitals_fit_their_inputs_and_train(tmp_path):
 
 
 def test_a_loop_task_runs_in_the_simulator(tmp_path):
-    settings = ["--set", f"task={LOOPS / 'gan.py'}:Gan", "--set", "training.rounds=2", "--set", "peers=3"]
-    (tmp_path / "gan.toml").touch()
+    settings = ["--set", f"data.task={LOOPS / 'gan.py'}:Gan", "--set", "training.rounds=2", "--set", "peers=4"]
+    (tmp_path / "gan.toml").write_text('engine = "simnet"')
     run_together(tmp_path, [[sys.executable, "-m", "p2pfl", "simulate", "gan.toml", *settings]])
     assert list(tmp_path.glob("**/summary.json"))
