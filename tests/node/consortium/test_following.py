@@ -595,7 +595,7 @@ def test_status_names_who_is_away_and_leaves_the_script_to_the_follower(site, p2
     file = site.bank.file
     JobFolder.of(file.home, job.id).progress(WAITS_FOR_SCRIPT)
     with peers_turn(file.home, print), exclusive(file.folder, "runs", SERVE_LOCK):
-        assert "start the script" in p2pfl("status", site.folder)
+        assert "next: p2pfl run SCRIPT" in p2pfl("status", site.folder)
         with following(file.home, "loans", site.command):
             assert "next: the peer runs, but does not reach bank-a, bank-c" in p2pfl("status", site.folder)
 
