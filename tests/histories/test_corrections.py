@@ -12,9 +12,11 @@ import pytest
 import torch
 
 from p2pfl.node.consortium.followed_commands import is_followed
+from tests.histories.fixtures import MARKS, python  # noqa: F401
 from tests.histories.problem import MEMBERS
 from tests.histories.sites import Sites, advice_in, production
-from tests.histories.test_histories import pytestmark, python  # noqa: F401
+
+pytestmark = MARKS
 
 CLASSES = ["ants", "bees", "flies"]
 LOAD = "dataset = Folders(site)\n"

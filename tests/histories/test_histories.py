@@ -1,27 +1,20 @@
 """Whatever has happened to earlier jobs, the next one ends with the right model."""
 
 import os
-import shutil
 
 import pytest
 
-from tests.combinations.forks import forking_python
+from tests.histories.fixtures import MARKS, python  # noqa: F401
 from tests.histories.history import ACTS, History
 from tests.histories.problem import MEMBERS
 from tests.histories.sites import Sites
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("jq"), reason="the manual's hook needs jq")]
+pytestmark = MARKS
 SEEDS = [int(seed) for seed in os.environ.get("HISTORIES", "1 2 3 4").split()]
 
 
-@pytest.fixture(scope="module")
-def python():
-    with forking_python("tests.histories.preloaded") as program:
-        yield program
-
-
 @pytest.fixture
-def sites(python, p2pfl, monkeypatch):
+def sites(python, p2pfl, monkeypatch):  # noqa: F811
     monkeypatch.setattr("tests.living.PATIENCE", 180)
     with Sites(python, p2pfl) as sites:
         sites.start()

@@ -128,7 +128,7 @@ def test_an_approval_says_why_the_last_script_gave_only_the_loss(banks, training
     model = torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Sigmoid())
     with pytest.warns(UserWarning, match="only the loss"):
         HeldOutRows(model, [(torch.ones(2), torch.ones(1))], torch.nn.BCEWithLogitsLoss()).warn_if_unclear()
-    hold_records()
+    hold_records(reconnect=lambda: None)
 
     def notes_at(name, job):
         banks.carry()

@@ -206,6 +206,7 @@ def test_values_that_do_not_fit_are_not_taken(banks, lists, refusal):
     assert own_values(job.folder) is None
 
 
+@pytest.mark.filterwarnings("ignore:.*has surveyed your values before")
 def test_an_overflow_names_the_setting_and_the_next_proposal_takes_it(banks):
     job = in_force(banks, banks["bank-a"].propose(SURVEY, parameters={"lr": 0.5}))
     total = total_of(banks, job, {name: [f"{name} {number}" for number in range(256)] for name in OWN})
@@ -273,6 +274,7 @@ def test_cleaning_removes_all_values(banks):
     assert not (folder / "run").exists()
 
 
+@pytest.mark.filterwarnings("ignore:.*has surveyed your values before")
 def test_the_hash_in_the_ledger_does_not_follow_from_the_values(banks):
     first, second = (finish(banks, in_force(banks)).finished() for _ in range(2))
     assert KIND.result(first) == KIND.result(second)

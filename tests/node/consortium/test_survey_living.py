@@ -86,6 +86,7 @@ sys.exit("the script has gone on")
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore:.*has surveyed your values before")
 def test_after_an_overflow_the_printed_proposal_succeeds_with_ranks_and_a_remote_script(tmp_path):
     homes = make_consortium(tmp_path, tuple(SITES))
     (tmp_path / "codes.py").write_text(CODES)
