@@ -10,6 +10,7 @@ themselves, so that the command line starts quickly.
 
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -43,6 +44,7 @@ from p2pfl.core.text import quoted
 if TYPE_CHECKING:
     from p2pfl.node.charter.change_record import Change
     from p2pfl.node.consortium.client import Consortium, JobHandle
+    from p2pfl.node.jobs.kind import Checked, OwnJob
 
 consortium_app = typer.Typer()
 
@@ -61,8 +63,6 @@ def serve(
     If the charter has its own training, that runs too. Ctrl-C or SIGTERM stops the jobs after any sum that they have
     joined, a second one at once. They go on after the next start.
     """
-    from functools import partial
-
     from p2pfl.node.server import serve as run
 
     tell = (lambda _: None) if quiet else typer.echo
@@ -230,12 +230,13 @@ def propose(
             continues=continues,
             options=settings_from(option or (), "--option"),
             tell=tell,
+            confirm=partial(_allow_command, tell),
             settings=settings,
             like=like,
             survey=survey,
             unfinished=unfinished,
         )
-        _allow_and_show(job, tell, as_json=as_json)
+        _show(job, tell, as_json=as_json)
     if wait and len(series := job.series()) > 1:
         for each in series:
             each.wait(tell=tell)
@@ -257,13 +258,21 @@ def propose(
         emit(job.view().to_json() | {"judgment": job.judgment().to_json()} | results)
 
 
-def _allow_and_show(job: "JobHandle", tell: Callable[[str], None], *, as_json: bool) -> None:
-    """Let `p2pfl run --follow` start the script, since a proposal is an approval. Show the job and its start."""
-    from p2pfl.commands.text.jobs import command_lines
-    from p2pfl.node.consortium.followed_commands import allow, command_of
+def _allow_command(tell: Callable[[str], None], job: "OwnJob[Any]", checked: "Checked") -> None:
+    """Show the check of the data. Let `p2pfl run --follow` start the script, since a proposal is an approval."""
+    from p2pfl.node.consortium.client import confirm_without_asking
+    from p2pfl.node.consortium.followed_commands import allow_for_draft, followed_command
 
-    command = command_of(job)
-    allow(job.series(), command)
+    confirm_without_asking(tell)(job, checked)
+    allow_for_draft(job, followed_command(job.home, job.charter, job.dataset.name))
+
+
+def _show(job: "JobHandle", tell: Callable[[str], None], *, as_json: bool) -> None:
+    """Show a proposed job, and how its script starts."""
+    from p2pfl.commands.text.jobs import command_lines
+    from p2pfl.node.consortium.job_folder import JobFolder
+
+    command = JobFolder.of(job.consortium.file.home, job.id).command
     if not as_json:
         show_proposed(job)
     for line in command_lines(job, command):

@@ -27,7 +27,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
-from p2pfl.node.consortium.followed_commands import allow, command_of, followed_command, to_confirm
+from p2pfl.node.consortium.followed_commands import allow, allow_for_draft, command_of, followed_command, to_confirm
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.web import content, mere_proposer, proposing
@@ -194,7 +194,6 @@ class Buttons:
         propose = partial(visit.consortium.propose, tell=told.append, confirm=partial(_confirm_proposal, visit))
         if visit.person().may_approve:
             job = propose(**proposal)
-            _allow_if_shown(visit, job.series(), command_of(job))
         else:  # A person who is no approver may propose only harmless jobs, and may not see errors that quote data.
             mere_proposer.verify_request(proposal)
             with mere_proposer.hidden_errors():
@@ -258,6 +257,9 @@ def _confirm_proposal(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:
         mere_proposer.verify_job(job, checked)
     proposing.verify_own_rows(job, checked)
     _verify_read(visit, job, checked)
+    command = followed_command(job.home, job.charter, job.dataset.name)
+    if visit.person().may_approve and visit.get("command") == command:
+        allow_for_draft(job, command)
 
 
 def _verify_read(visit: Visit, job: OwnJob[Any], checked: Checked) -> None:

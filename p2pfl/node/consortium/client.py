@@ -319,7 +319,7 @@ class Consortium:
             if "kind" in common.model_fields_set and common.kind != proposal_of(original).kind:
                 raise InvalidConfig("--like keeps the kind of job; remove it, or kind")
             request = _request_like(self.file, original, request)
-        return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or _confirm_without_asking(tell)))
+        return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or confirm_without_asking(tell)))
 
 
 def _write_audit_file(path: Path, text: bytes) -> Path:
@@ -444,7 +444,7 @@ class JobHandle:
             file, job = self._entries()
             chosen = {**(options or {}), **keys}
             approve_series(
-                file, self.consortium.signer, job, listed, dataset, chosen, confirm or _confirm_without_asking(tell)
+                file, self.consortium.signer, job, listed, dataset, chosen, confirm or confirm_without_asking(tell)
             )
             return self
         file, job = self._entries()
@@ -454,7 +454,7 @@ class JobHandle:
             job,
             dataset,
             {**(options or {}), **keys},
-            confirm or _confirm_without_asking(tell),
+            confirm or confirm_without_asking(tell),
         )
         return self
 
@@ -803,7 +803,7 @@ def _request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) -
     )
 
 
-def _confirm_without_asking(tell: Tell) -> Confirm:
+def confirm_without_asking(tell: Tell) -> Confirm:
     """Return the default for `confirm`, which shows the notes and warnings from the check of this member's data.
 
     If the caller gave no `tell`, warnings are shown as Python's warnings.

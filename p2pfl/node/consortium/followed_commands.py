@@ -5,6 +5,7 @@ The records are only shown and compared. Nothing ever executes their text, and t
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import DEFAULT_DATASET
@@ -18,7 +19,7 @@ from p2pfl.node.consortium.script_runs import follower_file
 from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, exclusive, is_held, write_atomic
-from p2pfl.node.jobs.kind import Family, family_of
+from p2pfl.node.jobs.kind import Family, OwnJob, family_of
 
 
 def dataset_to_follow(file: LedgerFile, named: str | None) -> str:
@@ -84,6 +85,12 @@ def allow(jobs: Iterable[JobHandle], command: str) -> None:
     if command:
         for job in jobs:
             JobFolder.of(job.consortium.file.home, job.id).allow_command(command)
+
+
+def allow_for_draft(job: OwnJob[Any], command: str) -> None:
+    """Like `allow`, in a proposal's `confirm`. After the signature, a follower could pass the job over first."""
+    if command:
+        JobFolder(job.folder).allow_command(command)
 
 
 def to_confirm(job: JobHandle) -> list[JobHandle]:

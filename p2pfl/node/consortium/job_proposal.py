@@ -7,7 +7,7 @@ import hashlib
 import json
 import os
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -38,7 +38,7 @@ from p2pfl.node.disk.run_files import JOBS_FOLDER
 from p2pfl.node.disk.script_notes import Length, write_note
 from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
 from p2pfl.node.disk.trial_files import TrialCommand, write_command
-from p2pfl.node.jobs.kind import OwnJob, Request, kind_named
+from p2pfl.node.jobs.kind import Job, OwnJob, Request, kind_named
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 
 _NO_ID_YET = "0" * 64
@@ -138,10 +138,7 @@ def propose(
         confirm(job_with_data, checked)  # shows the result to the user, and raises if they decline
         for dialect in unconfirmed_dialects(job_with_data):
             dialect.confirm()
-        for each in map(JobFolder, drafts):
-            each.keep_options(request.options)
-            if reads_own_data(file, job, request.dataset):
-                each.note_own_data()
+        _keep_choices(file, request, job, drafts)
 
         with file.locked():
             # Again, because the ledger may have changed during the check and the confirmation.
@@ -171,6 +168,17 @@ def _keep_notes(file: LedgerFile, request: JobRequest, job: OwnJob[Any]) -> None
         write_note(job.folder, length)
     if request.command is not None:
         write_command(job.folder, request.command)
+
+
+def _keep_choices(file: LedgerFile, request: JobRequest, job: Job[Any], drafts: Iterable[Path]) -> None:
+    """Write what the proposer's approval has chosen into the folder of each job of the series."""
+    command = JobFolder(job.folder).command  # `confirm` may have allowed one, and has seen only the first job.
+    for each in map(JobFolder, drafts):
+        each.keep_options(request.options)
+        if command:
+            each.allow_command(command)
+        if reads_own_data(file, job, request.dataset):
+            each.note_own_data()
 
 
 def _min_members(request: JobRequest, invited: tuple[str, ...]) -> int:

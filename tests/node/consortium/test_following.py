@@ -15,7 +15,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.duties import Duty, job_ahead
-from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium import decisions, job_proposal
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.followed_commands import following
 from p2pfl.node.consortium.good_settings import keep_good_settings
@@ -254,6 +254,26 @@ def test_each_way_to_approve_or_propose_allows_the_command(site, p2pfl):
     page.ask(f"en/again/{job.id}", preview.fields())
     assert site.command in p2pfl("propose", site.folder, "--like", job.id)
     assert [path.read_text() for path in site.folder.glob("jobs/*/command.txt")] == [site.command] * 4
+
+
+@pytest.mark.parametrize("way", ["command", "page"])
+def test_a_follower_that_sees_its_members_proposal_at_once_does_not_pass_it_over(site, p2pfl, monkeypatch, way):
+    earlier = site.propose(lr=1)
+    p2pfl("approve", site.folder, earlier.id, "--yes")
+    read_peer_state = job_proposal.read_peer_state
+
+    def after_the_signature(file):
+        site.advance()
+        return read_peer_state(file)
+
+    monkeypatch.setattr(job_proposal, "read_peer_state", after_the_signature)
+    if way == "command":
+        p2pfl("propose", site.folder, "--like", earlier.id, "--param", "lr=2,3")
+    else:
+        page, address = Browser(site.folder).enter(), f"en/again/{earlier.id}"
+        page.ask(address, page.ask(address, page.ask(address).form()).fields())
+    assert len(site.bank.views()) == {"command": 3, "page": 2}[way]
+    assert [line for line in site.said if "passed over" in line] == []
 
 
 @pytest.mark.parametrize(
