@@ -5,7 +5,9 @@ import gc
 import io
 import pickle
 import shutil
+import tempfile
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -171,6 +173,23 @@ def test_a_result_is_found_although_its_writer_is_no_longer_wrapped(folder):
         Path(folder).mkdir()
     SAVES["safetensors"](model, f"{folder}/model.safetensors")
     check_last_join()
+
+
+@pytest.mark.parametrize("temporary_file", [tempfile.TemporaryFile, tempfile.NamedTemporaryFile])
+def test_a_result_below_the_folder_of_a_temporary_file_excuses_no_local_weights(tmp_path, temporary_file):
+    (tmp_path / "other-member").mkdir()
+    model = network()
+    for step, _ in steps(model):
+        temporary_file(dir=tmp_path).close()
+        if step == 2:
+            torch.save(model, "model.pt")
+    with ThreadPoolExecutor() as other_member:  # Only the script's own thread is watched.
+        other_member.submit(torch.save, model, tmp_path / "other-member" / "model.pt").result()
+    (check,) = end_check._due.values()
+    with pytest.warns(p2pfl.ScriptWarning, match="model.pt .* local weights"):
+        check_last_join()
+    assert check.has_only_local
+    assert not check.has_saved_result
 
 
 def test_removed_initial_fine_tuned_and_the_peers_files_are_no_mistake():

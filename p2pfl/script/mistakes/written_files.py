@@ -214,6 +214,8 @@ def _note(target: Any, event: str = "open") -> None:
         path = Path(os.path.realpath(path)) if is_opened else Path(os.path.realpath(path.parent), path.name)
         if "__pycache__" in path.parts or _is_statistics(path) or _is_statistics(path.parent):
             return
+        if is_opened and path.is_dir():  # `tempfile` opens its folder, whose other files are not the script's.
+            return
         for report in _reports:
             report(path)
         if watch is not None and event == "os.mkdir":
