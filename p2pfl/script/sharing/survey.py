@@ -31,7 +31,10 @@ def answer_survey(link: Link, charter: SurveyCharter, member: Member) -> None:
     verify_fits(lists, charter.survey)
     is_agreed = link.decide(link.is_first_rank and _is_agreed(lists)) if isinstance(link, Ranks) else _is_agreed(lists)
     if not is_agreed:
-        raise InvalidConfig(f"nothing was sent; to send these values, add --yes to p2pfl run, or set {YES}=1")
+        raise InvalidConfig(
+            "nothing was sent, since no terminal has answered yes; to send these values, add --yes to p2pfl run, "
+            f"or set {YES}=1"
+        )
     link.secure_sum(as_values(lists))
 
 

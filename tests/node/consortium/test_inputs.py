@@ -12,7 +12,7 @@ import pytest
 from sklearn.compose import make_column_transformer
 from sklearn.feature_extraction.text import HashingVectorizer, TfidfTransformer
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, RobustScaler, StandardScaler
+from sklearn.preprocessing import FunctionTransformer, LabelEncoder, OneHotEncoder, RobustScaler, StandardScaler
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE, Inputs, ListedUnion
@@ -47,6 +47,14 @@ def test_the_proposer_reads_the_list_and_the_approver_what_is_summed(banks, tmp_
     assert 'these totals of "weight"; a histogram of 257 cells, where a row alone' in summary.others_learn
     for text in summary:
         assert not re.search(r"[a-z]+ [a-z]+", re.sub(r'".*?"|p2pfl run', "", reword("zh", text)))
+
+
+def test_the_proposer_and_the_approver_read_labels_by_that_name(banks, tmp_path):
+    told = []
+    job = banks["bank-a"].propose(like=trial_with(tmp_path, LabelEncoder(), ["no", "yes"] * 5), tell=told.append)
+    assert '- "labels" has the categories "no", "yes"' in told
+    banks.carry()
+    assert '"labels" has the categories "no", "yes"' in banks["bank-b"].job(job.id).summary().reads
 
 
 def test_a_function_hides_neither_its_parameters_nor_the_columns_that_it_reads(banks, tmp_path):

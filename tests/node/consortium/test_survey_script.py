@@ -71,7 +71,7 @@ def test_it_shows_and_sends_only_frequent_values_of_the_lists_that_are_asked_for
 @pytest.mark.parametrize("stdin", [Terminal("n\n"), Terminal(""), io.StringIO("y\n"), None])
 def test_without_a_yes_nothing_is_sent(survey, monkeypatch, stdin):
     monkeypatch.setattr(sys, "stdin", stdin)
-    with pytest.raises(InvalidConfig, match=r"nothing was sent; .* --yes"):
+    with pytest.raises(InvalidConfig, match=r"nothing was sent, since no terminal .* --yes"):
         script()
     assert own_values(survey.in_force().folder) is None
 

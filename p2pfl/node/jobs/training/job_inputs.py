@@ -54,7 +54,7 @@ def tell_inputs(draft: Charter, request: Request) -> None:
     for feature in _union_features(inputs):
         request.tell(f"- {_feature_text(feature, most=None)}")
     for branch in inputs.branches():
-        for feature in branch.features:
+        for feature in _shown_features(branch):
             request.tell(f"- {_feature_text(feature, most=None)}")
         for clause in _origin_clauses(branch, most=None):
             request.tell(f"- {clause}")
@@ -74,7 +74,7 @@ def input_facts(job: Job[Charter]) -> Iterator[Fact]:
         return
     if inputs is None:
         return
-    features = [*_union_features(inputs), *inputs.features()]
+    features = _union_features(inputs) + [each for branch in inputs.branches() for each in _shown_features(branch)]
     clauses = [_feature_text(feature, _NAMED_CATEGORIES) for feature in features[:_NAMED_COLUMNS]]
     if len(features) > _NAMED_COLUMNS:
         clauses.append(f"{len(features) - _NAMED_COLUMNS} more are in the job's file {INPUTS_FILE}")
@@ -89,6 +89,13 @@ def input_facts(job: Job[Charter]) -> Iterator[Fact]:
 def _union_features(inputs: Inputs) -> list[Feature]:
     """Return each result of `p2pfl.union` as the column of an encoder, which is described alike."""
     return [Feature(name=each.name, kind="category", categories=each.values) for each in inputs.unions if each.values]
+
+
+def _shown_features(branch: ListedBranch) -> list[Feature]:
+    """Return a branch's features. Labels are listed as the column 0 of an array, which would tell a reader nothing."""
+    if branch.steps == "LabelEncoder()" and branch.columns == ("0",):
+        return [feature.model_copy(update={"name": "labels"}) for feature in branch.features]
+    return list(branch.features)
 
 
 def _summed_clauses(inputs: Inputs) -> list[str]:
