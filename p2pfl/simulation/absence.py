@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from p2pfl.core.trace import RoundEnded
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Schedule
+from p2pfl.simulation.generations import NEWEST
 from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.soak import PATIENCE
@@ -24,8 +25,8 @@ PEERS, GROUP, AWAY, ROUNDS = 24, 8, 7, 70
 """The number of peers, the size of a group, how many peers are away (29 %), and the number of rounds with training.
 The rounds outlast the absences, so that the peers that return last still take part in some."""
 SECONDS_PER_ROUND = 6.0
-"""The absences end after so many virtual seconds for each round of the run. A round takes about 9 seconds while peers
-are away, so about a third of the rounds is left when all are back. Those rounds take one second each."""
+"""The absences end after so many virtual seconds for each round of the run. Rounds take longer than that while peers
+are away, so some are left when all are back."""
 MEAN_AWAY = 10.0
 """The mean time for which a peer is away, in virtual seconds: some rounds."""
 
@@ -68,20 +69,23 @@ def lasting_absences(seed: int, peers: int, away: int) -> Schedule:
     return Schedule(tuple(Crash(BEGIN, place, None) for place in sorted(places)))
 
 
-def absence_network(seed: int, *, lasting: bool, rounds: int = ROUNDS, log: bool = False) -> Network:
+def absence_network(
+    seed: int, *, lasting: bool, rounds: int = ROUNDS, release: str = NEWEST, log: bool = False
+) -> Network:
     """Return the network of 24 peers in masked groups of 8, ready to run.
 
     Args:
         seed: of everything that is random.
         lasting: whether the same peers are away to the end; otherwise peers take turns.
         rounds: the number of rounds with training.
+        release: whose terms the job has.
         log: whether to keep everything that happens, for a trace.
     """
     if lasting:
         faults = lasting_absences(seed, PEERS, AWAY)
     else:
         faults = absences(seed, PEERS, AWAY, SECONDS_PER_ROUND * rounds, MEAN_AWAY)
-    case = Case(seed, "none", faults, peers=PEERS, group=GROUP, rounds=rounds, release="0.3.0")
+    case = Case(seed, "none", faults, peers=PEERS, group=GROUP, rounds=rounds, release=release)
     return standard_network(case, strict=False, log=log)
 
 

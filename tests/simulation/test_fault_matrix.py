@@ -349,9 +349,9 @@ def test_a_forged_advert_costs_its_sender_its_links() -> None:
 def test_with_three_in_ten_away_the_others_go_on(lasting: bool, rounds: int, least: int) -> None:
     """Seven of 24: in turn, coming back with their disks; or the same ones, to the end.
 
-    At least so many rounds pass while members are away.
+    At least so many rounds pass while members are away, under terms with which nobody waits for their return.
     """
-    network = absence_network(1, lasting=lasting, rounds=rounds)
+    network = absence_network(1, lasting=lasting, rounds=rounds, release="0.3.0")
     network.run(PATIENCE)
     told = story(network)
     assert told.passed >= least
