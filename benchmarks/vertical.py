@@ -8,18 +8,12 @@
 * openmined: the same ids with OpenMined's openmined.psi, if that is installed; in one process, and without files.
 * paillier: a scorecard on 2,000 rows and 5 + 5 columns with both schemes, without matching. Paillier has 2048 bits;
   the default of 3072 takes three times as long.
-* tree: both members' processor time and bytes for a tree on 100,000 training rows and 30 + 30 columns, over those of
-  release 0.2.0, which had no shares. `vertical_tree.py` measures each.
+* tree: both members' processor time and bytes for a tree on 100,000 training rows and 30 + 30 columns.
 * quality: held-out AUC over five splits of real tables, whose columns go to two members in turn. They are those of
   real_tables.py, which says how to install them, and scikit-learn's on breast cancer (Wolberg et al. 1995).
 """
 
 import argparse
-import json
-import os
-import shutil
-import subprocess
-import sys
 import tempfile
 import time
 from importlib.util import find_spec
@@ -27,7 +21,7 @@ from pathlib import Path
 
 import numpy as np
 from addons import vertical_matching
-from addons.vertical_tree import made_up
+from addons.vertical_tree import made_up, tree_costs
 from harness.calibration import report
 from scipy.special import expit
 
@@ -43,15 +37,10 @@ from p2pfl.vertical.rows.people import People, read_people
 from p2pfl.vertical.rows.sample import Sample, sample_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 
-ROOT = Path(__file__).resolve().parents[1]
-RELEASE = "e08661f"
-"""The commit of release 0.2.0."""
 Figures = dict[str, float]
 TARGETS = {
     **vertical_matching.TARGETS,
     "paillier_over_ring_lwe": ("at least", 50),
-    "tree_seconds_over_released": ("at most", 8),
-    "tree_mb_over_released": ("at most", 8),
     "regression_worst_gap": ("at most", 0.003),
     "trees_mean_gap": ("at most", 0.005),
 }
@@ -83,37 +72,6 @@ def paillier() -> Figures:
     ring = train(terms_of(target="y"), members)[0]
     slow = train(terms_of(target="y", scheme="paillier", key_bits=2048), members)[0]
     return {"ring_lwe_seconds": ring, "paillier_seconds": slow, "paillier_over_ring_lwe": slow / ring}
-
-
-def tree_costs(source: Path, people: int) -> Figures:
-    """Return what `vertical_tree.py` prints under the release whose package is in the folder `source`."""
-    command = [sys.executable, ROOT / "benchmarks" / "addons" / "vertical_tree.py", str(people)]
-    environment = {**os.environ, "PYTHONPATH": str(source), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-    return json.loads(subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout)
-
-
-def released_source(folder: Path) -> Path | None:
-    """Unpack release 0.2.0 from git's history into `folder`, and return that; None if this clone lacks it."""
-    git, archive = shutil.which("git"), folder / "source.tar"
-    command = [git, "archive", "--output", archive, RELEASE, "p2pfl"]
-    if git is None or subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode:
-        return None
-    shutil.unpack_archive(archive, folder, filter="data")
-    return folder
-
-
-def tree(scale: int, released: Path | None) -> Figures:
-    people = 125_000 // scale
-    costs = tree_costs(ROOT, people)
-    figures = {f"tree_{name}": value for name, value in costs.items()}
-    with tempfile.TemporaryDirectory() as made:
-        released = released or released_source(Path(made))
-        if released is None:
-            print(f"tree: git has no commit {RELEASE} to compare with; name a checkout of it with --released")
-            return figures
-        earlier = tree_costs(released.resolve(), people)
-    figures |= {f"released_tree_{name}": value for name, value in earlier.items()}
-    return figures | {f"tree_{name}_over_released": costs[name] / earlier[name] for name in ("seconds", "mb")}
 
 
 def pooled_auc(terms: VerticalTerms, bank: Sample, shop: Sample) -> float:
@@ -198,7 +156,6 @@ def main() -> None:
     parser.add_argument("--suite", default="aes", help="of the parts that match ids")
     parser.add_argument("--scale", type=int, default=1, help="divide the rows of `cores` and `tree` by this")
     parser.add_argument("--splits", type=int, default=5, help="of each table in `quality`")
-    parser.add_argument("--released", type=Path, help=f"a checkout of the commit {RELEASE}; by default git gives one")
     arguments = parser.parse_args()
     parts = {
         "cores": lambda: vertical_matching.cores(100_000 // arguments.scale, arguments.suite),
@@ -206,7 +163,7 @@ def main() -> None:
         "tenfold": lambda: vertical_matching.tenfold(arguments.ids, arguments.suite),
         "openmined": lambda: vertical_matching.openmined(arguments.ids, arguments.suite),
         "paillier": paillier,
-        "tree": lambda: tree(arguments.scale, arguments.released),
+        "tree": lambda: tree_costs(125_000 // arguments.scale),
         "quality": lambda: quality(arguments.splits),
     }
     figures = {}

@@ -1,36 +1,26 @@
-"""Grows joint trees with whichever release Python imports, and prints what a tree costs. `vertical.py` runs this.
-
-    python benchmarks/addons/vertical_tree.py PEOPLE
+"""Grows joint trees, and measures what a tree costs. `vertical.py` runs this.
 
 Two members have the same people and 30 made-up columns each, and do not match them. The figures are of both together,
 and include what they do once. The trees that the label holder grows alone are left out.
 """
 
-import json
-import sys
 import time
 from collections.abc import Generator
-from importlib import import_module
-from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from scipy.special import expit
+from threadpoolctl import threadpool_limits
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.runtime.script import Write
 from p2pfl.vertical import trees
+from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
+from p2pfl.vertical.rows.people import People
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.terms import MAX_IDS, VerticalTerms
-
-if TYPE_CHECKING or find_spec("p2pfl.vertical.rows"):
-    from p2pfl.mpc.runtime.script import Write
-    from p2pfl.vertical.rows.people import People
-    from p2pfl.vertical.rows.sample import sample_of
-else:  # Before release 0.4.0.
-    from p2pfl.gossip.vertical.script import Write
-    from p2pfl.vertical.people import People
-    from p2pfl.vertical.sample import sample_of
 
 TREES, COLUMNS = 30, 30
 Script = Generator[Any, Any, Any]
@@ -55,10 +45,6 @@ def scripts_of(members: dict[str, People]) -> dict[str, Script]:
     sides = sides_of(terms, members, suite("aes"))
     bank, shop = (sample_of(each, np.arange(len(each.ids)), terms) for each in members.values())
     names = list(members["bank"].columns)
-    if find_spec("p2pfl.vertical.tree_partners"):  # Release 0.2.0.
-        partners = import_module("p2pfl.vertical.tree_partners")
-        return {"bank": trees.lead(sides["bank"], bank, names), "shop": partners.follow(sides["shop"], shop)}
-    joint_trees = import_module("p2pfl.vertical.joint_trees.members")
     no_trees = trees.constant_model(bank, names)  # All people are common, so the joint trees start from this anyway.
     return {
         "bank": joint_trees.lead(sides["bank"], bank, names, no_trees, bank.training_ids),
@@ -79,15 +65,12 @@ def with_lengths_noted(script: Script, lengths: list[int]) -> Script:
         result = yield step
 
 
-def main() -> None:
-    """Print a tree's processor seconds, megabytes and messages as JSON."""
-    scripts = scripts_of(made_up(int(sys.argv[1]), COLUMNS))
+def tree_costs(people: int) -> dict[str, float]:
+    """Return a tree's processor seconds on one thread, its megabytes and its messages."""
+    scripts = scripts_of(made_up(people, COLUMNS))
     lengths: list[int] = []
     start = time.process_time()
-    run_scripts({name: with_lengths_noted(script, lengths) for name, script in scripts.items()})
+    with threadpool_limits(1):
+        run_scripts({name: with_lengths_noted(script, lengths) for name, script in scripts.items()})
     totals = {"seconds": time.process_time() - start, "mb": sum(lengths) / 1e6, "messages": len(lengths)}
-    print(json.dumps({name: total / TREES for name, total in totals.items()}))
-
-
-if __name__ == "__main__":
-    main()
+    return {f"tree_{name}": total / TREES for name, total in totals.items()}
