@@ -47,7 +47,7 @@ def test_transfers_need_the_consent_of_each_partner(members):
 @pytest.mark.timeout(900)
 def test_three_peers_match_untidy_ids_of_unequal_tables_although_one_is_killed(tmp_path):
     cells = {
-        "bank": [*(f"C{n:07}" for n in range(25_000)), "", "NULL", "C0000007", "c0000007 "],
+        "bank": [*(f"C{n:07}" for n in range(25_000)), "", "NULL", "C0000007", "C0000007 "],
         "shop": [f" c{n:07}" for n in range(150_000, 0, -1)],
         "telco": [*(f"Ｃ{n:07}" for n in range(0, 30_000, 7)), "", ""],  # noqa: RUF001
     }
