@@ -27,7 +27,7 @@ def without_collection() -> Iterator[None]:
 
 
 @atexit.register
-def _thaw_for_triton() -> None:
+def thaw_for_triton() -> None:
     """Let the exit collect everything if Triton is loaded, which would else print its objects as leaks.
 
     PyTorch's builds for GPUs load it with the first optimizer.

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import FunctionType
 
+from p2pfl.core.imports import thaw_for_triton
 from p2pfl.script.libraries import is_library
 
 _STDERR = 2
@@ -31,17 +32,18 @@ def exit_without_teardown() -> None:
 
     Freeing the libraries takes a fork half a second, because it must first copy the memory that it shares.
     """
+    atexit.unregister(thaw_for_triton)  # Only a teardown needs it, and thawed objects would always ask for one.
     # These are the first two steps of Python's own exit, which does not repeat them.
     vars(threading)["_shutdown"]()
     atexit._run_exitfuncs()
     is_redirected = (sys.stdout, sys.stderr) != (sys.__stdout__, sys.__stderr__)
-    if is_redirected or _needs_collection():
-        return
-    with suppress(OSError, ValueError):  # The script has closed one.
-        sys.stdout.flush()
-        sys.stderr.flush()
-        ctypes.CDLL(None).fflush(None)
-        os._exit(0)
+    if not is_redirected and not _needs_collection():
+        with suppress(OSError, ValueError):  # The script has closed one.
+            sys.stdout.flush()
+            sys.stderr.flush()
+            ctypes.CDLL(None).fflush(None)
+            os._exit(0)
+    thaw_for_triton()
 
 
 def _is_writing_file() -> bool:

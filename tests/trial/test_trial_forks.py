@@ -156,6 +156,16 @@ def test_a_fork_skips_native_exit_handlers_only_without_an_open_file(copies):
         assert (copy.role.folder / "log.txt").read_text().split() == lines
 
 
+def test_triton_costs_a_fork_no_teardown_and_lists_no_leaks_in_one(copies):
+    pytest.importorskip("triton")
+    script = NATIVE_ENDING.replace('libc.fopen(b"file", b"w")', "sys.stdout = sys.stderr")
+    copies.write(script, "import io, triton, zipfile\nFINALIZED = zipfile.ZipFile(io.BytesIO(), 'w')", "import timm")
+    for arguments, last in {(): [], ("redirected",): ["handler"]}.items():
+        copy = copies.start(*arguments, PYTHONUNBUFFERED="")
+        assert copy._process.wait() == 0
+        assert (copy.role.folder / "log.txt").read_text().split() == ["thread", "atexit", "C", *last]
+
+
 NATIVE_ENDING = """
 import atexit, ctypes, threading
 libc = ctypes.CDLL(None)
