@@ -62,6 +62,6 @@ def _needs_collection() -> bool:
     files = (each for each in objects if type(each) is io.FileIO and not each.closed)
     if any(each.writable() and each.fileno() > _STDERR for each in files):  # such as a pipe
         return True
-    kinds = set(map(type, objects))
+    kinds = {id(kind): kind for kind in map(type, objects)}.values()  # A metaclass may forbid hashing.
     finalizers = (vars(base).get("__del__") for kind in kinds for base in kind.__mro__)
     return any(isinstance(each, FunctionType) and not is_library(each.__module__ or "") for each in finalizers)

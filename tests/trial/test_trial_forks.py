@@ -208,6 +208,11 @@ show()
 """
 
 
+def test_an_object_of_an_unhashable_class_does_not_fail_the_exit(copies):
+    copies.write("unit = type('Meta', (type,), {'__hash__': None})('Unit', (), {})()\nshow()")
+    assert copies.run()["code"] == 0
+
+
 def test_the_scripts_objects_are_finalized_at_exit(copies):
     copies.write(FINALIZED)
     for name in ("first", "fork"):

@@ -37,8 +37,9 @@ def unlisted(model: nn.Module, keep: Sequence[Any]) -> list[Any]:
     """Return the optimizers and then the schedulers for which nothing in `keep` stands, in one order at each start."""
     objects = gc.get_objects()  # Neither does a parameter know its optimizers, nor an optimizer its schedulers.
     types = list(map(type, objects))
-    kinds = set(filter(_steps_and_loads, set(types)))
-    steppers = list(compress(objects, map(kinds.__contains__, types)))
+    ids = list(map(id, types))  # A metaclass may forbid hashing.
+    kinds = {key for key, kind in dict(zip(ids, types, strict=True)).items() if _steps_and_loads(kind)}
+    steppers = list(compress(objects, map(kinds.__contains__, ids)))
     place_of = {id(each): place for place, each in enumerate(model.parameters())}
 
     def trained_by(optimizer: Any) -> list[int]:

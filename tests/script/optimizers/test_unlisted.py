@@ -156,3 +156,10 @@ def test_a_wrapper_and_what_it_holds_count_once_and_other_models_not_at_all():
     assert unlisted(model, []) == [wrapper]
     assert unlisted(model, [wrapper]) == unlisted(model, [optimizer]) == []
     assert unlisted(other[0], []) == [other[1]]
+
+
+def test_an_object_of_an_unhashable_class_does_not_stop_the_search():
+    model = torch.nn.Linear(2, 1)
+    optimizers = adam(model)
+    model.unit = type("Meta", (type,), {"__hash__": None})("Unit", (), {})()
+    assert unlisted(model, []) == optimizers
