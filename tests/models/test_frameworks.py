@@ -128,6 +128,9 @@ def test_an_example_ends_with_the_same_bits_as_members_with_torch(tmp_path, exam
     assert float(re.findall(r"accuracy (\S+)", printed)[-1]) > 0.7
     assert f"has torch: {backend == 'torch' or environment == 'flwr'}" in printed
     last = load_file(tmp_path / "end.safetensors")
+    if environment == "flwr":  # Its model keeps the site's own statistics of batch norm if they happen to lead.
+        result = load_file(folders[0] / "run" / "model.safetensors")
+        last |= {name: tensor for name, tensor in result.items() if "running_" in name}
     averaged = {name: tensor for name, tensor in last.items() if tensor.is_floating_point()}
     assert averaged
     for other in others:
