@@ -129,8 +129,11 @@ def test_an_example_ends_with_the_same_bits_as_members_with_torch(tmp_path, exam
     assert f"has torch: {backend == 'torch' or environment == 'flwr'}" in printed
     last = load_file(tmp_path / "end.safetensors")
     if environment == "flwr":  # Its model keeps the site's own statistics of batch norm if they happen to lead.
-        result = load_file(folders[0] / "run" / "model.safetensors")
-        last |= {name: tensor for name, tensor in result.items() if "running_" in name}
+        run = folders[0] / "run"
+        own, result = load_file(run / "batch-norm" / "latest.safetensors"), load_file(run / "model.safetensors")
+        statistics = [name for name in last if "running_" in name]
+        if all(name in own and torch.equal(last[name], own[name]) for name in statistics):
+            last |= {name: result[name] for name in statistics}
     averaged = {name: tensor for name, tensor in last.items() if tensor.is_floating_point()}
     assert averaged
     for other in others:
