@@ -535,8 +535,9 @@ class Session:
         names = [name for name in self._key_of_name if name not in self._constant_names]
         tensors = self._read(self._shared(names))
         if self.is_first_rank and (of_loss := set(names) - tensors.keys()):
-            given = request.trained_from or self._link.initial_model()  # A baseline's request has no tensors.
-            tensors |= {name: unchanged(given[name]) for name in sorted(of_loss)}
+            # A baseline's request has no tensors, and its initial model lacks the buffers that stay the site's own.
+            given = request.trained_from or self._link.initial_model()
+            tensors |= {name: unchanged(given[name]) for name in sorted(of_loss & given.keys())}
         progress = self.position.state_dict() | self.outer_step.progress() | self._loss_buffers.progress()
         if self._moments is None or not request.moment_names:
             return TrainAnswer(self.loss, tensors, self.weights.kept_state(progress), steps)

@@ -1,10 +1,15 @@
 """A loss inside the model keeps its site's buffers, and the peer never sees them."""
 
+from contextlib import nullcontext
+from dataclasses import replace
+
 import pytest
 import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.script import frameworks
+from p2pfl.script.links.local_link import LocalLink
 from tests.script.small_loop import INPUTS, needs_torchscript, own_folder, peer_of  # noqa: F401
 from tests.script.stand_in import Crash
 
@@ -43,6 +48,18 @@ def test_they_are_neither_loaded_nor_sent(kind, is_constant):
     assert model.scale.tolist() == [3, 2]  # The stand-in adds 1 in each round.
     sent = peer.answers[0]["tensors"].get("criterion.weight")
     assert sent is None if is_constant else sent.tolist() == OF_PROPOSER
+
+
+def test_a_baseline_trains_with_its_own(monkeypatch):
+    p2pfl.save_model(of_proposer := NetworkWithLoss(FocalLoss, OF_PROPOSER), "initial.safetensors")
+    model = NetworkWithLoss(FocalLoss, OWN)
+    with peer_of(2, of_proposer).as_peer() as peer, monkeypatch.context() as patch:
+        link = LocalLink(replace(peer.terms(), initial="initial.safetensors"), rounds=2)
+        link.keep_own(frameworks.weights_of(model, []))
+        patch.setattr(frameworks, "open_link", lambda *_: nullcontext(link))
+        run(model)
+    assert model.criterion.weight.tolist() == OWN
+    assert not torch.equal(model.bias, of_proposer.bias)
 
 
 @pytest.mark.parametrize(("added", "expected"), [(1, [3.5, 5.0]), (0, [7.0, 7.0])], ids=["counted", "corrected"])
