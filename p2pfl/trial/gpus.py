@@ -2,7 +2,7 @@
 
 import re
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import takewhile
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -14,16 +14,32 @@ _OUT_OF_MEMORY = re.compile(
     r"|RESOURCE_EXHAUSTED: Out of memory|OOM when allocating tensor.*GPU"
 )
 """How torch, NVIDIA's libraries, JAX and TensorFlow say it."""
+_OF_DEVICE = re.compile(r"CUDA (driver )?error|CUDA_ERROR_|CU(BLAS|DNN)_STATUS_")
+"""Errors that only one GPU may have, as when it is reserved for another program, or too old."""
 
 
 def visible_gpus(environment: Mapping[str, str]) -> list[str]:
-    """Return the GPUs that a process with this environment may use, as entries of `CUDA_VISIBLE_DEVICES`."""
-    if VISIBLE in environment:
-        entries = map(str.strip, environment[VISIBLE].split(","))
-        # CUDA ignores all that follows an invalid entry, such as -1.
-        return list(takewhile(lambda entry: entry.isdigit() or entry.startswith(("GPU-", "MIG-")), entries))
+    """Return the GPUs that exist, and that this environment allows, as entries of `CUDA_VISIBLE_DEVICES`."""
+    listing = _listing(environment)
+    count = sum(line.startswith("GPU ") for line in listing.splitlines())
+    numbers = [] if "MIG-" in listing else list(map(str, range(count)))  # The parts of a divided GPU have only UUIDs.
+    if VISIBLE not in environment:
+        return numbers
+    entries = [entry.strip() for entry in environment[VISIBLE].split(",")]
+    uuids = re.findall(r"UUID: ([^)]+)", listing)
+
+    def exists(entry: str) -> bool:
+        if entries[0].isdigit():
+            return entry in numbers
+        return entry.startswith(("GPU-", "MIG-")) and sum(uuid.startswith(entry) for uuid in uuids) == 1
+
+    return list(takewhile(exists, entries))  # CUDA ignores all that follows an invalid entry, such as -1.
+
+
+def _listing(environment: Mapping[str, str]) -> str:
+    """Return the driver's list of all GPUs; empty without a driver."""
     try:
-        listing = subprocess.check_output(
+        return subprocess.check_output(
             ["nvidia-smi", "-L"],  # noqa: S607 - its place depends on the driver
             env=environment,
             text=True,
@@ -31,11 +47,7 @@ def visible_gpus(environment: Mapping[str, str]) -> list[str]:
             timeout=LISTING_SECONDS,
         )
     except OSError, subprocess.SubprocessError:
-        return []
-    if "MIG-" in listing:  # The parts of a divided GPU do not go by these numbers.
-        return []
-    count = sum(line.startswith("GPU ") for line in listing.splitlines())
-    return [str(index) for index in range(count)]
+        return ""
 
 
 def with_gpu(environment: Mapping[str, str], gpus: Sequence[str], turn: int) -> dict[str, str]:
@@ -50,16 +62,29 @@ def with_gpu(environment: Mapping[str, str], gpus: Sequence[str], turn: int) -> 
     return dealt
 
 
-def memory_advice(error: str, copies: int, gpus: int) -> str:
-    """Return what to do if an error says that a GPU is full while so many copies run; empty for any other error."""
+def gpu_advice(error: str, gpus: Sequence[str], turn: int, running: Collection[int]) -> str:
+    """Return what to do if a copy's error comes from its GPU; empty for any other error.
+
+    Args:
+        error: the end of the copy's output.
+        gpus: those that the trial deals out.
+        turn: the copy's number in `with_gpu`.
+        running: the numbers of all copies that ran at the time, with its own.
+    """
+    count = max(1, len(gpus))
+    name = f"GPU {gpus[turn % count]}" if gpus else "the GPU"
+    others = ",".join(gpu for gpu in gpus if gpu != gpus[turn % count])
     if not _OUT_OF_MEMORY.search(error):
+        if others and _OF_DEVICE.search(error):
+            return f"this copy ran on {name}; if the others work, leave it out with {VISIBLE}={others}"
         return ""
-    if copies <= max(1, gpus):
-        return (
-            "the GPU ran out of memory with only one copy of the script on it; use smaller batches or a smaller model"
-        )
-    shared = f"{gpus} GPUs" if gpus > 1 else "one GPU"
-    return (
-        f"GPU memory ran out while {copies} copies of the script ran at once on {shared}, where a real member runs "
-        "one; try the script with smaller batches, a smaller model, fewer peers, or on the CPU"
-    )
+    copies = sum(each % count == turn % count for each in running)
+    if copies > 1:
+        problem = f"{name} ran out of memory with {copies} copies of the script on it, where a real member runs one"
+        step = "try the script with smaller batches, a smaller model, fewer peers, or on the CPU"
+    else:
+        problem = f"{name} ran out of memory with only one copy of the script on it"
+        step = "use smaller batches or a smaller model"
+    if others:
+        return f"{problem}; if another program uses it, leave it out with {VISIBLE}={others}, or else {step}"
+    return f"{problem}; unless another program has filled it, {step}"

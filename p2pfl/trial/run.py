@@ -53,7 +53,7 @@ from p2pfl.script.warning import OF_PEER
 from p2pfl.trial.attendance import attendance_in
 from p2pfl.trial.copies import Copy, Record, ScriptFailed
 from p2pfl.trial.gossip import Gossip, distances_of
-from p2pfl.trial.gpus import memory_advice, visible_gpus, with_gpu
+from p2pfl.trial.gpus import gpu_advice, visible_gpus, with_gpu
 from p2pfl.trial.hints import common_names, longest_update
 from p2pfl.trial.launcher import Launcher, describe
 from p2pfl.trial.pace import Pace
@@ -126,6 +126,7 @@ class Trial:
         self._environment = with_hash_seed(os.environ)
         self._cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         self._gpus = visible_gpus(self._environment)
+        self._gpu_turns: dict[Copy, int] = {}
         self._starter = Starter(meanwhile=_preload)
         self._cleanup = ExitStack()
         self._copies: list[Copy] = []
@@ -486,6 +487,7 @@ class Trial:
         arguments, of_parameters = filled(settings.arguments_of(site), settings.parameters, role.output)
         copy = Copy(role, command_for(settings.script, arguments), environment | of_parameters, self._starter)
         self._cleanup.callback(copy.stop)
+        self._gpu_turns[copy] = len(self._copies)
         self._copies.append(copy)
         self._started.append(copy)
         self._wait_until(lambda: bool(copy.record.gates))
@@ -503,12 +505,12 @@ class Trial:
 
     def _poll(self, copy: Copy) -> None:
         """Read a copy's news. If it has failed because of the other copies, say so: the script may be correct."""
-        running = len(self._running())
+        running = [self._gpu_turns[each] for each in self._running()]
         try:
             copy.poll()
         except P2pflError as failure:
             output = failure.output if isinstance(failure, ScriptFailed) else str(failure)
-            if advice := memory_advice(output, running, len(self._gpus)):
+            if advice := gpu_advice(output, self._gpus, self._gpu_turns[copy], running):
                 failure.args = (f"{failure}; {advice}",)
             if advice or not isinstance(failure, ScriptFailed):
                 raise

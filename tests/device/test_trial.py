@@ -46,4 +46,4 @@ def test_a_script_learns_and_saves_the_result_of_the_job(tmp_path, kind, option)
 def test_a_trial_says_what_to_do_if_the_memory_runs_out(tmp_path):
     ended = trial(tmp_path, "hungry")
     assert ended.returncode
-    assert "3 copies of the script ran at once on one GPU" in ended.stderr
+    assert "ran out of memory with 3 copies of the script on it" in ended.stderr
