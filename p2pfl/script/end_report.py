@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl.script.links.peer_link import Resumable
+from p2pfl.script.links.link import Resumable
 from p2pfl.script.mistakes.end_check import EndCheck, is_deployed
 from p2pfl.script.mistakes.written_files import NO_MODELS, entries_in
 from p2pfl.script.role import own_output

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.script.arrays.weights import ArrayWeights
+from p2pfl.script.links.link import Link
 from p2pfl.script.links.opening import open_link
-from p2pfl.script.links.peer_link import Link
 from p2pfl.script.model.leaves import is_instance, is_torch_model
 from p2pfl.script.model.weights import Weights
 

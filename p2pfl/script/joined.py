@@ -19,8 +19,8 @@ from p2pfl.script.digests import digests_of
 from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
 from p2pfl.script.hints.at_join import look_at_variables
 from p2pfl.script.job_parameters import from_launcher, verify_received
+from p2pfl.script.links.link import KeepsNotes, Link
 from p2pfl.script.links.opening import folder_and_job
-from p2pfl.script.links.peer_link import KeepsNotes, Link
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.own_loop import Loop
 from p2pfl.script.mistakes.end_check import check_last_join

@@ -13,8 +13,8 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.jobs.training.script.messages import Request, Train, TrainAnswer
 from p2pfl.script.arrays.weights import ArrayWeights
-from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.mistakes.constant_watch import ConstantWatch
 from p2pfl.script.mistakes.end_check import EndCheck
 from p2pfl.script.mistakes.far_statistics import FarStatistics

@@ -12,7 +12,7 @@ from typing import Any
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Train
-from p2pfl.script.links.peer_link import Link
+from p2pfl.script.links.link import Link
 from p2pfl.script.loaders.batches import of_each_rank
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.weights import Weights

@@ -20,8 +20,9 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.node.disk.own_statistics import misjudged_average
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
-from p2pfl.script.links.peer_link import KeepsStatistics, Link, Load, Terms
+from p2pfl.script.links.link import KeepsStatistics, Link, Load
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights

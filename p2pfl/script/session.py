@@ -33,7 +33,7 @@ from p2pfl.script.frameworks import as_given
 from p2pfl.script.hints.first_update import FirstUpdate
 from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.links.base_hashes import verify_base
-from p2pfl.script.links.peer_link import KeepsNotes, Link, Resumable
+from p2pfl.script.links.link import KeepsNotes, Link, Resumable
 from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.member_seed import refresh_generators

@@ -46,7 +46,7 @@ from p2pfl.script.arguments import filled
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, until
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, shared_metrics_in
 from p2pfl.script.inputs.own_lists import shown
-from p2pfl.script.links.peer_link import read_terms
+from p2pfl.script.links.terms import read_terms
 from p2pfl.script.role import Mode, Role
 from p2pfl.script.runner import command_for, with_hash_seed
 from p2pfl.script.warning import OF_PEER

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from p2pfl.core.vector_layout import is_large_matrix, moments_length
 
 if TYPE_CHECKING:  # Reading a stored workload needs nothing of a running trial.
-    from p2pfl.script.links.peer_link import Terms
+    from p2pfl.script.links.terms import Terms
     from p2pfl.trial.copies import Record
 
 

@@ -18,7 +18,7 @@ from p2pfl.lab.trials.comparison import compare_trials
 from p2pfl.lab.trials.replay import replay
 from p2pfl.lab.trials.stored import open_trials
 from p2pfl.node.charter.word_size import with_exact_words
-from p2pfl.script.links.peer_link import read_terms
+from p2pfl.script.links.terms import read_terms
 from p2pfl.simulation.network.lanes import Lanes
 from p2pfl.trial.copies import Record
 from p2pfl.trial.peers import create_peers

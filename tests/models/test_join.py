@@ -36,8 +36,8 @@ from p2pfl.node.monitoring.status import status_of
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
 from p2pfl.script.arrays.weights import ArrayWeights
-from p2pfl.script.links.peer_link import LOOK_SECONDS, SILENT_SECONDS
 from p2pfl.script.links.tensor_keys import match
+from p2pfl.script.links.waiting import LOOK_SECONDS, SILENT_SECONDS
 from tests.living import living, make_consortium  # noqa: F401 - a fixture
 from tests.models.joining import LOOPS, banks
 

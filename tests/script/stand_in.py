@@ -23,6 +23,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script import frameworks
 from p2pfl.script.links import callback_states, peer_link
 from p2pfl.script.links.ranks import meeting
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.stops import ALLOWED_VARIABLE, allowed_kinds
 
 with_library = pytest.mark.filterwarnings(
@@ -69,7 +70,7 @@ class StandIn:
 
     def terms(self):
         shapes = {name: list(tensor.shape) for name, tensor in self.tensors.items()}
-        return peer_link.Terms(str(self.rounds), "start.safetensors", shapes, self.buffers, constants=self.constants)
+        return Terms(str(self.rounds), "start.safetensors", shapes, self.buffers, constants=self.constants)
 
     def connect(self):
         return bool(self.numbers)
@@ -110,7 +111,9 @@ class StandIn:
         with (
             mock.patch.object(frameworks, "open_link", lambda *_: nullcontext(self)),
             mock.patch.object(meeting, "open_link", lambda *_: nullcontext(self)),
-            mock.patch.object(peer_link, "parse_charter", lambda text, _: _charter(rounds=int(text), **training)),
+            mock.patch(
+                "p2pfl.script.links.terms.parse_charter", lambda text, _: _charter(rounds=int(text), **training)
+            ),
         ):
             yield self
 

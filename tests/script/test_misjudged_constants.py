@@ -16,7 +16,7 @@ from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.script import checks as script_checks
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
-from p2pfl.script.links import peer_link
+from p2pfl.script.links.terms import read_terms
 
 
 @pytest.fixture
@@ -45,9 +45,9 @@ def test_a_result_without_its_constants_starts_no_job(tmp_path, model, start):
 def test_a_task_may_train_what_its_start_file_calls_frozen(tmp_path, start, monkeypatch, source, constants):
     charter = draft_charter(tmp_path, "banks", "script", {}, start=start)
     charter = charter.model_copy(update={"task": charter.task.model_copy(update={"source": source})})
-    monkeypatch.setattr(peer_link, "parse_charter", lambda *_: charter)
+    monkeypatch.setattr("p2pfl.script.links.terms.parse_charter", lambda *_: charter)
     (tmp_path / "charter.toml").touch()
-    assert peer_link.read_terms(tmp_path / "charter.toml").constants == constants
+    assert read_terms(tmp_path / "charter.toml").constants == constants
 
 
 @pytest.mark.parametrize(("budget", "is_trained", "count"), [(1, False, 1), (1, True, 0), (None, False, 0)])

@@ -28,8 +28,9 @@ from p2pfl.node.jobs.training.script.messages import Hello, TrainAnswer, packed
 from p2pfl.script import joined
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.links.alone.plan import plan_for
-from p2pfl.script.links.peer_link import PeerLink, read_terms
+from p2pfl.script.links.peer_link import PeerLink
 from p2pfl.script.links.ranks.link import RanksLink
+from p2pfl.script.links.terms import read_terms
 from p2pfl.script.privacy.gradient_watch import GradientWatch
 from p2pfl.script.stops import ScriptStopped
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows

@@ -22,7 +22,7 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.script import partitioning
 from p2pfl.script.links.opening import folder_and_job
-from p2pfl.script.links.peer_link import read_terms
+from p2pfl.script.links.terms import read_terms
 from p2pfl.script.role import EVENTS_FILE, FOLDER, JOB, TRIAL, Role
 from p2pfl.script.trial.baseline import BaselineLink
 from p2pfl.script.trial.link import TrialLink

@@ -15,8 +15,8 @@ from p2pfl.node.disk.inputs_file import trial_lists
 from p2pfl.script import own_results
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.links.local_link import LocalLink
-from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import match
+from p2pfl.script.links.terms import Terms
 from p2pfl.trial.run import Trial
 from p2pfl.trial.settings import TrialSettings
 from tests.script.stand_in import StandIn

@@ -18,8 +18,9 @@ from p2pfl.core.text import counted, round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.script.hints.source import hints_for
-from p2pfl.script.links.peer_link import Link, Terms
+from p2pfl.script.links.link import Link
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.optimizers.round_steps import RoundSteps
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.stops import stop

@@ -27,7 +27,7 @@ from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, verify_listable
 from p2pfl.script.inputs.unlisted import check_unlisted, check_withheld
 from p2pfl.script.links.alone.plan import read_plan
-from p2pfl.script.links.peer_link import Terms
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.own_results import own_results
 from p2pfl.script.role import ALONE, Role

@@ -7,7 +7,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.frozen_base import hash_of
 from p2pfl.node.disk.tensor_file import PIECE_BYTES
-from p2pfl.script.links.peer_link import Terms
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.window import Ranks
 

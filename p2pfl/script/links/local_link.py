@@ -22,8 +22,9 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.node.jobs.training.script.values import Values, checked_statistics, describe_statistics, metrics_fault
-from p2pfl.script.links.peer_link import Load, Move, Terms
+from p2pfl.script.links.link import Load, Move
 from p2pfl.script.links.tensor_keys import kept_by_baseline
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.mistakes.zero_statistics import check_zeros
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.own_results import has_own_lists

@@ -9,6 +9,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.links import peer_link
 from p2pfl.script.links.alone.link import open_alone_link
 from p2pfl.script.links.job_choice import job_to_join
+from p2pfl.script.links.link import Link
 from p2pfl.script.links.remote.command import run_command, via
 from p2pfl.script.links.remote.link import RemoteLink
 from p2pfl.script.model.weights import Weights
@@ -35,7 +36,7 @@ def folder_and_job(folder: str | Path | None, job: str | None, caller: str = "p2
     return Path(folder), job
 
 
-def open_link(folder: Path, job: str | None, weights: Weights | None = None) -> AbstractContextManager[peer_link.Link]:
+def open_link(folder: Path, job: str | None, weights: Weights | None = None) -> AbstractContextManager[Link]:
     """Return the context of the link of the one process that trains for a member. `P2PFL_VIA` replaces `folder`."""
     if ALONE in os.environ:  # First, so that not even a script which names its folder reaches a peer.
         return open_alone_link(Path(os.environ[ALONE]), weights)

@@ -1,26 +1,16 @@
 """Connects a script to its member's peer and folder. Of several ranks, only the first has a `PeerLink`."""
 
-import json
-import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 
-from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.core.survey import SurveyCharter
-from p2pfl.core.terms.series import Parameters
-from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
-from p2pfl.node.disk.charter_file import parse_charter
-from p2pfl.node.disk.frozen_base import Hashed, base_in
-from p2pfl.node.disk.inputs_file import inputs_text
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, is_judged_with_own, note_script
@@ -28,11 +18,7 @@ from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
 from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import changed_statistic, changed_text, final_evaluation, stored_totals
-from p2pfl.node.disk.store import make_folder, read_text, write_quickly
-from p2pfl.node.disk.warnings_file import read_warnings
-from p2pfl.node.jobs.training.ending import model_warning
-from p2pfl.node.jobs.training.own_result import lacks_baseline
-from p2pfl.node.jobs.training.participation import participation_in
+from p2pfl.node.disk.store import make_folder, write_quickly
 from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
@@ -51,28 +37,20 @@ from p2pfl.node.jobs.training.script.messages import (
     unpacked,
 )
 from p2pfl.node.jobs.training.script.values import Values
-from p2pfl.node.monitoring.shared_metrics import monitor_lines
 from p2pfl.node.monitoring.status_file import progress_in
 from p2pfl.script.links.callback_states import read_states, write_states
+from p2pfl.script.links.end_lines import tell_of_end
 from p2pfl.script.links.job_peer import JobPeer
+from p2pfl.script.links.link import Load, Move
 from p2pfl.script.links.peer_process import PeerProcess
 from p2pfl.script.links.stored_keep import stored_keep
-from p2pfl.script.links.transfer_lines import TransferLines
+from p2pfl.script.links.terms import Terms, read_terms
+from p2pfl.script.links.waiting import Waiting
 from p2pfl.script.mistakes.saves_log import logging_saves
 from p2pfl.script.mistakes.zero_statistics import check_zeros
 from p2pfl.script.privacy.rules import statistics_for
 from p2pfl.script.role import own_role
 from p2pfl.script.warning import record_with, show
-
-LOOK_SECONDS = 2
-"""How often a waiting script reads its peer's status."""
-SILENT_SECONDS = 60
-"""After waiting so long for a peer that names nobody, a script says so, once."""
-
-Load = Callable[[Mapping[str, RawTensor]], None]
-"""Copies tensors into the script's model, by their names in the charter. A model may come in several calls."""
-Move = Callable[[Mapping[str, RawTensor], Mapping[str, RawTensor]], None]
-"""Like `Load`, but it gets the average, and the tensors that the outer step has moved away from it."""
 
 _awaiting_join: dict[Path, PeerProcess | JobPeer] = {}
 """By run folder, the peers that have summed for this process. One that it has started runs on until it has joined."""
@@ -80,165 +58,6 @@ _awaiting_join: dict[Path, PeerProcess | JobPeer] = {}
 
 class AnotherScript(InvalidConfig):
     """Another script holds `SCRIPT_LOCK_FILE`."""
-
-
-@dataclass(frozen=True)
-class Terms:
-    """The current charter, and the layout of its initial model. JSON can hold each field.
-
-    Attributes:
-        charter_text: the charter's TOML.
-        initial: the path of the initial model, for messages.
-        shapes: the shapes of its tensors, by name.
-        buffers: the names of the tensors that are not trained, such as the statistics of batch norm.
-        tied: for each further name of a tied buffer, its first name.
-        constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
-        base: those of the `constants` that the initial model's file has only as hashes.
-        inputs: the content of the charter's list of inputs; empty if it has none.
-        only_warns: whether the job has completed a round under a release before 0.11.0. No mistake then stops a
-            script, since a correction amid the job may not fit what it has stored.
-        fault: once the job is done, the fields of its `result_fault`; empty if it has none.
-        is_continued: whether the job begins with the model of an earlier one.
-        survey_text: the charter as JSON if the job is a survey. It then has no other terms, but for `person`.
-        person: in a survey, the column that the member's dataset names as its persons.
-    """
-
-    charter_text: str
-    initial: str
-    shapes: dict[str, list[int]]
-    buffers: list[str]
-    tied: dict[str, str] = field(default_factory=dict)
-    constants: list[str] = field(default_factory=list)
-    base: dict[str, Hashed] = field(default_factory=dict)
-    inputs: str = ""
-    only_warns: bool = False
-    fault: list[str] = field(default_factory=list)
-    is_continued: bool = False
-    survey_text: str = ""
-    person: str | None = None
-
-    @property
-    def has_trained_model(self) -> bool:
-        """Whether the job continues or evaluates a model, which needs the inputs that it was trained with."""
-        return self.is_continued or not self.charter.training.rounds
-
-    @cached_property
-    def survey(self) -> SurveyCharter | None:
-        """The charter if the job is a survey, which has no `charter`; else None."""
-        return SurveyCharter.model_validate_json(self.survey_text) if self.survey_text else None
-
-    @property
-    def parameters(self) -> Parameters:
-        """The job's values of `--param`."""
-        return (self.survey or self.charter).parameters or {}
-
-    @cached_property
-    def charter(self) -> Charter:
-        """The charter."""
-        return parse_charter(self.charter_text, "the charter")
-
-
-def read_terms(path: Path) -> Terms:
-    """Return the terms of a charter's file. Raises `InvalidConfig` if it or its initial model cannot be read."""
-    return terms_of(read_text(path, "the charter"), path)
-
-
-def terms_of(text: str, path: Path) -> Terms:
-    """Return the terms of a charter as if it were stored at `path`. Raises as `read_terms` does."""
-    charter = parse_charter(text, str(path))
-    model = charter.model
-    initial = path.parent / model.file
-    try:
-        with safe_open(initial, "np") as file:
-            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
-            metadata = file.metadata() or {}
-    except (OSError, SafetensorError) as error:
-        raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
-    kinds = json.loads(metadata.get(KINDS, "{}"))
-    buffers = kinds.get("buffers", [])
-    tied: dict[str, str] = {}
-    for name, first in sorted(kinds.get("tied", {}).items()):  # The peer treats what is tied to a buffer as one.
-        if first in buffers:
-            buffers.append(name)
-            tied[name] = tied.get(first, first)
-    frozen = kinds.get("frozen", ()) if charter.is_script else ()  # A task's code decides that itself.
-    first_names = {*frozen, *(model.constant or ())} if model.averaged else set()
-    constants = [name for name in shapes if kinds.get("tied", {}).get(name, name) in first_names]
-    base = base_in(initial)
-    shapes |= {name: tensor.shape for name, tensor in base.items()}
-    return Terms(
-        text, str(initial), shapes, buffers, tied, [*constants, *base], base, inputs_text(charter, path.parent)
-    )
-
-
-class Link(Protocol):
-    """A script's connection to its peer: a `PeerLink`, a `RemoteLink`, or with several ranks a `RanksLink`."""
-
-    def terms(self) -> Terms:
-        """Return the current terms, which change if the members sign a new charter."""
-
-    def secure_sum(self, values: Values) -> Values:
-        """Return the totals over all members. A link that does this is used for nothing else."""
-
-    def final_metrics(self) -> Values:
-        """Return the shared metrics of the model with which the peer has ended; none if that was not evaluated."""
-
-    def connect(self) -> bool:
-        """Connect to the peer. Return False if it has completed all rounds."""
-
-    def exchange(self, answer: Answer, load: Load) -> Request | None:
-        """Send the greeting, or the answer to the last request. Return the next request; None if the peer has ended.
-
-        The request's tensors are first copied into the script's model with `load`.
-        """
-
-    def load_start(self, request: Train, move: Move) -> None:
-        """Wait for the `start` of a request that has one, and pass it to `move`. Call it once, before the answer."""
-
-    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
-        """Load the model with which the peer has ended, and return it. Of several ranks, only the first returns it."""
-
-    def initial_model(self) -> Mapping[str, RawTensor]:
-        """Return the charter's initial model. Of several ranks, only the first gets it."""
-
-    def disconnect(self) -> None:
-        """End the connection, if there is one."""
-
-
-@runtime_checkable
-class Resumable(Protocol):
-    """A `Link` to a member's folder, to which a script can return after the job's end."""
-
-    def begin_repeat(self) -> bool:
-        """Note that the script repeats the last step. Return False instead if a script has run to its end."""
-
-    def stored_keep(self) -> bytes:
-        """Return the last `TrainAnswer.kept` that the peer has stored; empty if there is none."""
-
-    def note_end(self) -> None:
-        """Note that the script has run to its end. The first rank calls it alone, after the link is closed."""
-
-
-@runtime_checkable
-class KeepsStatistics(Protocol):
-    """A `Link` to a member's folder, which keeps the site's own running statistics of batch norm."""
-
-    def store_statistics(self, own: Statistics, rounds: int) -> None:
-        """Keep those that so many rounds have left. They are empty if training has diverged."""
-
-    def own_statistics(self, sample: Statistics, rounds: int | None) -> Statistics:
-        """Return those for the model that has just been loaded; see `OwnStatisticsFiles.pair_with`."""
-
-    def uses_own_statistics(self, *, choice: bool | None) -> bool:
-        """Store the script's `choice`, and return it. With None, return the last one that this job has stored."""
-
-
-@runtime_checkable
-class KeepsNotes(Protocol):
-    """A `Link` to a member's folder, in which later commands find what they need to know of the script."""
-
-    def store_note(self, note: Note) -> None:
-        """Keep a note in place of the last one of its kind. Each rank may call this alone."""
 
 
 @contextmanager
@@ -292,7 +111,7 @@ class PeerLink:
         self._channel: Channel | None = None
         self._is_done = False
         self._has_connected = False
-        self._has_told_of_waiting = False
+        self._waiting = Waiting(peer)
         self._has_told_of_end = False
         self._statistics: OwnStatisticsFiles | None = None
         self.has_summed = False
@@ -459,7 +278,7 @@ class PeerLink:
     def _receive(self, channel: Channel, caller: str = "p2pfl.join") -> dict[str, Any]:
         """Return the peer's next message or raise its refusal, and show the notices before it."""
         while True:
-            self._tell_if_waiting(channel, caller)
+            self._waiting.tell_until_message(channel, self._run, caller, is_for_sum=self._channel is None)
             received = channel.receive()
             if fault := release_fault(received):
                 raise InvalidConfig(f"{caller}: {fault}")
@@ -469,28 +288,6 @@ class PeerLink:
             if "notice" not in received:
                 return received
             show(unpacked(Notice, received).notice)
-
-    def _tell_if_waiting(self, channel: Channel, caller: str) -> None:
-        """Until the peer's next request, say whom it waits for. A script that waits in silence would seem to hang."""
-        told = ""
-        waited = 0
-        lines = TransferLines(caller)
-        while channel.is_silent_for(LOOK_SECONDS):
-            waited += LOOK_SECONDS
-            status = progress_in(self._run)
-            if status is not None and (transfers := status.running_transfers(time.time())):
-                lines.show(transfers)
-                self._has_told_of_waiting = True
-            wait = "" if status is None or status.lacks_script else status.wait_text()
-            if self._channel is None and isinstance(self._peer, JobPeer):  # in `secure_sum`
-                wait = self._peer.link_warning() or wait
-            if not wait and waited >= SILENT_SECONDS and not self._has_told_of_waiting:
-                awaited = "the other members" if self._channel is None else "the next round"
-                wait = f"has waited {waited} s for {awaited}, and waits on; p2pfl status says more"
-            if wait and wait != told:
-                told = wait
-                self._has_told_of_waiting = True
-                sys.stderr.write(f"{caller}: {wait}\n")
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Load the model with which the peer has ended, show the peer's warning about it, and return it.
@@ -509,29 +306,9 @@ class PeerLink:
         load(tensors)
         if read_stage(run) is Stage.TRAINING:
             write_stage(run, Stage.SAVING)
-        if self._has_told_of_end:  # A trainer's callback loads the last average again when the trainer ends.
-            return tensors
-        self._has_told_of_end = True
-        warning = self._peer.model_warning() if isinstance(self._peer, JobPeer) else model_warning(run)
-        if warning:  # Such as that it is an earlier average, which the others do not have.
-            show(warning)
-        training = self.terms().charter.training
-        for line in monitor_lines(training, run):
-            sys.stderr.write(f"p2pfl.join: {line}\n")
-        if training.patience is not None:
-            for note in read_warnings(run):  # why the loop has ended early, or a veto has prevented that
-                sys.stderr.write(f"p2pfl.join: {note}\n")
-        participation = self._peer.participation() if isinstance(self._peer, JobPeer) else participation_in(run)
-        if participation is not None:
-            for line in participation.lines():
-                sys.stderr.write(f"p2pfl.join: {line}\n")
-            for warning in participation.warnings:
-                show(warning)
-        if isinstance(self._peer, JobPeer) and training.rounds and lacks_baseline(run):
-            sys.stderr.write(
-                "p2pfl.join: to see whether this member has gained, train alone, which overwrites what the script "
-                f"saves outside federation.output: {self._peer.baseline_command()}\n"
-            )
+        if not self._has_told_of_end:  # A trainer's callback loads the last average again when the trainer ends.
+            self._has_told_of_end = True
+            tell_of_end(self._peer, run, self.terms().charter.training)
         return tensors
 
     def initial_model(self) -> Mapping[str, RawTensor]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.tensor_names import bare, is_within, running_statistics
-from p2pfl.script.links.peer_link import Terms
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.model.sizes import sizes_of, table_remedy
 from p2pfl.script.model.weights import Weights
 

@@ -13,7 +13,7 @@ from p2pfl.learning.dp_sgd.held_out_counts import metrics_of
 from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
 from p2pfl.node.monitoring.shared_metrics import means_of, metrics_text, noise_notes
-from p2pfl.script.links.peer_link import Link
+from p2pfl.script.links.link import Link
 from p2pfl.script.model import weights as model_access
 from p2pfl.script.privacy.rules import EVALUATION_UNDONE
 from p2pfl.script.role import ALONE, FOLDER, own_role

@@ -8,7 +8,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.tensor_names import running_statistics
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
-from p2pfl.script.links.peer_link import Link, Terms
+from p2pfl.script.links.link import Link
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
 

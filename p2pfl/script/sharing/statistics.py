@@ -14,8 +14,9 @@ from p2pfl.node.jobs.training.script.values import Values, encode_values
 from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.inputs.listing import AFTER_JOIN, Listing, fittings_in, is_transformer
 from p2pfl.script.job_parameters import from_launcher, verify_received
+from p2pfl.script.links.link import Link
 from p2pfl.script.links.opening import folder_and_job, open_link
-from p2pfl.script.links.peer_link import Link, Terms
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.role import ALONE, Role, own_role
 from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
 from p2pfl.script.stops import standing

@@ -12,7 +12,7 @@ from p2pfl.core.survey import SurveyCharter
 from p2pfl.node.jobs.survey.files import verify_fits
 from p2pfl.node.jobs.survey.summary import SHOWN_VALUES, list_lines
 from p2pfl.script.job_parameters import verify_received
-from p2pfl.script.links.peer_link import Link
+from p2pfl.script.links.link import Link
 from p2pfl.script.links.survey_link import as_values
 from p2pfl.script.role import YES
 from p2pfl.script.sharing.statistics import Member, surveyed_lists

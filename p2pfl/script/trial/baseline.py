@@ -17,8 +17,9 @@ from p2pfl.node.jobs.training.script.messages import (
     Request,
 )
 from p2pfl.node.jobs.training.script.values import checked_statistics, describe_statistics
+from p2pfl.script.links.link import Load
 from p2pfl.script.links.local_link import LocalLink
-from p2pfl.script.links.peer_link import Load, Terms, read_terms
+from p2pfl.script.links.terms import Terms, read_terms
 from p2pfl.script.role import Role
 
 

@@ -6,8 +6,8 @@ import numpy as np
 
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.frozen_base import SMALL_BYTES
-from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.links.terms import Terms
 
 
 class BufferWatch:

@@ -31,8 +31,10 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script.frameworks import has_several_ranks
-from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Move, Terms, open_link, read_terms
+from p2pfl.script.links.link import KeepsNotes, KeepsStatistics, Link, Load, Move
+from p2pfl.script.links.peer_link import open_link
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.links.terms import Terms, read_terms
 from p2pfl.script.mistakes.samples import arrays_of
 from p2pfl.script.mistakes.unchanged import is_unchanged
 from p2pfl.script.model.leaves import is_instance, is_torch_model

@@ -23,7 +23,7 @@ from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.script_module import Tensors
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import task_faults
-from p2pfl.script.links import peer_link
+from p2pfl.script.links import terms
 from tests.node.jobs.peers import found
 from tests.script.stand_in import StandIn
 
@@ -123,9 +123,9 @@ def test_a_task_with_a_padding_row_is_refused_under_noise_in_sums(tmp_path):
 def test_a_script_with_a_padding_row_is_refused_under_noise_in_sums(monkeypatch):
     model = nn.Embedding(6, 4, padding_idx=0)
     with StandIn(model, 1).as_peer(), monkeypatch.context() as patch:
-        charter = peer_link.parse_charter("1", "")
+        charter = terms.parse_charter("1", "")
         charter.budget = Budget(20.0, 1.0, 1e-5, 24)
-        patch.setattr(peer_link, "parse_charter", lambda *_: charter)
+        patch.setattr("p2pfl.script.links.terms.parse_charter", lambda *_: charter)
         with pytest.raises(InvalidConfig, match="cannot train Embedding"):
             join("bank", model)
 

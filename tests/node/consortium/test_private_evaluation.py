@@ -36,7 +36,6 @@ from p2pfl.node.disk.shared_values import FINAL, write_values
 from p2pfl.node.disk.training_starts import record_start
 from p2pfl.node.jobs.training import shared_metrics
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
-from p2pfl.script.links import peer_link
 from p2pfl.script.privacy.held_out import HeldOutRows
 from p2pfl.script.warning import hold_records, record_with
 from p2pfl.web.language import reword
@@ -193,7 +192,7 @@ def test_a_member_adds_the_whole_noise_once(evaluation, tmp_path, monkeypatch):
 def test_a_script_shares_only_its_counts_whatever_evaluate_does(evaluation, evaluate, monkeypatch):
     model = torch.nn.Linear(2, 2)
     with StandIn(model, 0).as_peer(), monkeypatch.context() as patch:
-        patch.setattr(peer_link, "parse_charter", lambda *_: evaluation.terms().charter)
+        patch.setattr("p2pfl.script.links.terms.parse_charter", lambda *_: evaluation.terms().charter)
         with pytest.raises(InvalidConfig, match="held_out=validation_set"), join("bank", model) as federation:
             federation.private([])
         federation = join("bank", model, evaluate=evaluate)
@@ -353,7 +352,7 @@ def test_a_script_hears_of_unclear_outputs_before_it_connects_and_can_say_them(e
     model = torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Sigmoid())
     arguments = {"loss": torch.nn.BCEWithLogitsLoss(), "held_out": [(torch.ones(2), torch.ones(1))]}
     with StandIn(model, 0).as_peer(), monkeypatch.context() as patch:
-        patch.setattr(peer_link, "parse_charter", lambda *_: evaluation.terms().charter)
+        patch.setattr("p2pfl.script.links.terms.parse_charter", lambda *_: evaluation.terms().charter)
         for outputs, count in (None, 1), ("probabilities", 0):
             federation = join("bank", model)
             with warnings.catch_warnings(record=True, action="always") as given:

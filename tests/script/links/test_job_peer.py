@@ -17,7 +17,7 @@ from p2pfl.node.disk.store import exclusive
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
 from p2pfl.node.network.transfers import Transfer
 from p2pfl.script.links import job_peer
-from p2pfl.script.links.peer_link import PeerLink
+from p2pfl.script.links.waiting import Waiting
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 
@@ -69,7 +69,8 @@ def test_a_waiting_script_shows_transfers_now_and_then(peer, capsys):
     run.mkdir(exist_ok=True)
     status = Progress(written_at=time.time() + 1000, started_at=0.0, transfers=(transfer,))
     (run / STATUS_FILE).write_text(status.model_dump_json())
-    PeerLink(peer)._tell_if_waiting(Mock(is_silent_for=Mock(side_effect=[True, True, False])), "join")
+    channel = Mock(is_silent_for=Mock(side_effect=[True, True, False]))
+    Waiting(peer).tell_until_message(channel, peer.home().run_path, "join", is_for_sum=True)
     assert capsys.readouterr().err == "join: sending model data to bank-b: 1 B of 9 B at 2 B/s, 0:04 left\n"
 
 

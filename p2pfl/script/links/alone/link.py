@@ -17,8 +17,8 @@ from p2pfl.node.jobs.training.script.messages import Answer, Evaluated, Hello, R
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.script.links.alone.plan import read_plan
 from p2pfl.script.links.alone.report import Measured, report
+from p2pfl.script.links.link import Link, Load
 from p2pfl.script.links.local_link import LocalLink
-from p2pfl.script.links.peer_link import Link, Load
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.optimizers.round_steps import RoundSteps

@@ -14,7 +14,7 @@ from p2pfl.node.disk.person_file import person_of_run
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.script.links.job_choice import is_for_scripts
-from p2pfl.script.links.peer_link import Terms, read_terms, terms_of
+from p2pfl.script.links.terms import Terms, read_terms, terms_of
 from p2pfl.script.role import ALONE, OUTPUT
 
 PLAN_FILE = "plan.json"

@@ -30,8 +30,9 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.script.links.callback_states import KeepsCallbacks
-from p2pfl.script.links.peer_link import KeepsNotes, KeepsStatistics, Link, Load, Move, Resumable, Terms
+from p2pfl.script.links.link import KeepsNotes, KeepsStatistics, Link, Load, Move, Resumable
 from p2pfl.script.links.ranks.group import Group
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.model.weights import Parts
 from p2pfl.script.torch_weights import OF_RANKS, other_number_of_ranks
 
@@ -50,7 +51,7 @@ class _Summary(NamedTuple):
 
 
 class RanksLink:
-    """A `p2pfl.script.links.peer_link.Link` whose methods all ranks call together.
+    """A `p2pfl.script.links.link.Link` whose methods all ranks call together.
 
     Args:
         group: the ranks.

@@ -18,8 +18,8 @@ from torch._C._distributed_c10d import PrefixStore, Store  # `dist` has both, bu
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.node.disk.home import open_home
+from p2pfl.script.links.link import Link
 from p2pfl.script.links.opening import open_link
-from p2pfl.script.links.peer_link import Link
 from p2pfl.script.links.ranks.group import Group
 from p2pfl.script.links.ranks.heartbeat import Heartbeat
 from p2pfl.script.links.ranks.link import RanksLink

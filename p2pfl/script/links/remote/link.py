@@ -37,8 +37,9 @@ from p2pfl.node.jobs.training.script.messages import (
     request_in,
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
-from p2pfl.script.links.peer_link import Load, Move, Terms
+from p2pfl.script.links.link import Load, Move
 from p2pfl.script.links.remote.wire import Message, Wire, allowed_shapes, invalid
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.warning import Mistake, record_with, warn_at_script
 
 MAX_RECONNECTS = 180
@@ -59,7 +60,7 @@ with open_link(".", sys.argv[1] or None) as link:
 
 
 class RemoteLink:
-    """A `p2pfl.script.links.peer_link.Link` over connections that `dial` makes. Close it after use.
+    """A `p2pfl.script.links.link.Link` over connections that `dial` makes. Close it after use.
 
     Its methods raise the errors of the link at the other end, `InvalidConfig` if the first connection fails, and
     `RoundFailed` if a lost one cannot be renewed.

@@ -34,7 +34,8 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.script.links.callback_states import KeepsCallbacks
-from p2pfl.script.links.peer_link import AnotherScript, KeepsNotes, KeepsStatistics, Link, Resumable, open_link
+from p2pfl.script.links.link import KeepsNotes, KeepsStatistics, Link, Resumable
+from p2pfl.script.links.peer_link import AnotherScript, open_link
 from p2pfl.script.links.remote.wire import SILENCE_SECONDS, Message, Wire, allowed_shapes, invalid
 from p2pfl.script.warning import record
 

@@ -29,8 +29,8 @@ from p2pfl.core.text import printable, size_text
 from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor, item_size
 from p2pfl.node.jobs.training.script.channel import MAX_MESSAGE
 from p2pfl.node.jobs.training.script.messages import MOMENTS, START, Hello
-from p2pfl.script.links.peer_link import Terms
 from p2pfl.script.links.tensor_keys import is_personal
+from p2pfl.script.links.terms import Terms
 
 VERSION = 1
 _NAME = b"p2pfl script-link "
