@@ -69,6 +69,10 @@ def answers_without_peers(recorded):
         rows = bank.job(jobs["series"]).series_results()
         return [[str(row.state), row.parameters["lr"], row.own["accuracy"]] for row in rows]
 
+    def survey():
+        output("export", "bank-b", "values.json", "--job", jobs["survey"])
+        return sorted([name, list(values)] for name, values in bank.job(jobs["survey"]).result().items())
+
     questions = {
         "coefficients": coefficients,
         **{job: partial(scores, job) for job in PREDICTING},
@@ -80,6 +84,7 @@ def answers_without_peers(recorded):
         "keys of the summary": summary_keys,
         "the ring's model": partial(norms, "own-algorithm", "bank-c"),
         "the series": series,
+        "the survey": survey,
         "own statistics": partial(exported, "own-statistics", "bank-c", "--own-statistics"),
         **{job: partial(exported, job) for job in EXPORTED},
     }

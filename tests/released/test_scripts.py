@@ -85,7 +85,8 @@ def test_a_script_runs_as_a_trial(example, options, tmp_path):
 
 def test_the_banks_fit_their_inputs_and_train(tmp_path):
     run_together(tmp_path, [[sys.executable, "-m", "p2pfl.demo.banks"]])
-    run_together(tmp_path, [[*TRIAL, EXAMPLES / "loans.py", "--sites", "north,south,east", "--", "{site}.csv"]])
+    script = EXAMPLES / "readme" / "loans.py"
+    run_together(tmp_path, [[*TRIAL, script, "--sites", "north,south,east", "--", "{site}.csv"]])
     verify_equal_files(tmp_path, "model.pt")
 
 
