@@ -4,11 +4,12 @@ import dataclasses
 import json
 from collections.abc import Collection, Mapping
 from types import UnionType
-from typing import Any, get_type_hints
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 
+from p2pfl.core.annotations import field_types
 from p2pfl.core.errors import InvalidConfig
 
 
@@ -29,7 +30,7 @@ def options_for(
     """
     fields = [field.name for field in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else []
     fields = [field for field in fields if field not in other]
-    types = get_type_hints(kind)
+    types = field_types(kind)
     typed = {}
     for option, value in options.items():
         if option not in fields:
@@ -39,6 +40,10 @@ def options_for(
             # As JSON, a list can be a tuple, and a whole number a float, but text no number.
             typed[option] = TypeAdapter(types[option]).validate_json(json.dumps(value), strict=True)
         except (ValidationError, PydanticUserError, TypeError) as error:
+            if isinstance(error, PydanticUserError) and error.code == "class-not-fully-defined":
+                raise InvalidConfig(
+                    f"{table}: the type of {option} is not defined; import it outside `if TYPE_CHECKING:`"
+                ) from error
             wanted = type_name(types[option])
             raise InvalidConfig(f"{table}: {option} must be of type {wanted}, not {value!r}") from error
     return typed

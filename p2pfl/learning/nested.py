@@ -5,12 +5,13 @@ Importing this module does not load torch.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+
+from p2pfl.core.annotations import signature_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -105,7 +106,7 @@ def call(model: nn.Module, inputs: Nested, through: Callable[..., Nested] | None
     if not isinstance(inputs, Mapping | tuple | list):
         return function(inputs)
     uncompiled = getattr(model, "_orig_mod", model)  # The wrapper of `torch.compile` hides the signature.
-    parameters = inspect.signature(uncompiled.forward).parameters
+    parameters = signature_of(uncompiled.forward).parameters
     takes_anything = any(one.kind in (one.VAR_KEYWORD, one.VAR_POSITIONAL) for one in parameters.values())
     takes_one = len(parameters) == 1 and not takes_anything
     if not isinstance(inputs, Mapping):

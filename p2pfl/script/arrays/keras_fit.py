@@ -1,11 +1,11 @@
 """A Keras script calls `fit` once a round, and Keras takes each call for a whole training. This file bridges that."""
 
-import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from p2pfl.core.annotations import signature_of
 from p2pfl.core.errors import InvalidConfig
 
 _PLATEAU_STATE = ("best", "wait", "cooldown_counter")
@@ -27,7 +27,7 @@ class KerasFit:
 
         def fit(*arguments: Any, **options: Any) -> Any:
             _verify_optimizer(getattr(model, "optimizer", None))
-            call = inspect.signature(original).bind(*arguments, **options)
+            call = signature_of(original).bind(*arguments, **options)
             named = call.arguments if "callbacks" in call.arguments else options
             if named.get("callbacks"):
                 named["callbacks"] = self._counting_on(named["callbacks"])

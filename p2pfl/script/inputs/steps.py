@@ -1,6 +1,5 @@
 """Takes a transformer apart into branches, and refuses each step and parameter that one sum cannot fit."""
 
-import inspect
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from sklearn.preprocessing import (
     StandardScaler,
 )
 
+from p2pfl.core.annotations import signature_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import Part
 
@@ -299,7 +299,7 @@ def _verify_allowed(step: Any) -> None:
 
 def _changed(step: Any) -> dict[str, str]:
     """Return the parameters that differ from their defaults, as text."""
-    defaults = inspect.signature(type(step)).parameters
+    defaults = signature_of(type(step)).parameters
     texts = {name: _value_text(value) for name, value in step.get_params(deep=False).items()}
     return {name: text for name, text in texts.items() if text != _value_text(defaults[name].default)}
 

@@ -7,7 +7,6 @@ private attributes are in this file.
 import copy
 import gc
 import hashlib
-import inspect
 import json
 import sys
 import warnings
@@ -21,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.annotations import signature_of
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.sharing.binned_curves import closed, extreme
@@ -204,7 +204,7 @@ def _arguments_of(kind: type) -> dict[str, object]:
     is_inherited = False
     for base in kind.__mro__:
         if "__init__" in vars(base):
-            for name, parameter in inspect.signature(vars(base)["__init__"]).parameters.items():
+            for name, parameter in signature_of(vars(base)["__init__"]).parameters.items():
                 is_fixed = is_inherited and parameter.default is parameter.empty  # as `beta` is for F1
                 if not is_fixed:
                     defaults.setdefault(name, parameter.default)

@@ -4,7 +4,6 @@ Values come and go as dicts of tensors by their names in the model's `state_dict
 H is the number of steps, and B the size of a minibatch.
 """
 
-import inspect
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import NamedTuple
@@ -12,6 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from p2pfl.core.annotations import signature_of
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.lab.dense.kernels.kernel import Pulls
 from p2pfl.lab.dense.kernels.optimizers import OwnOptimizer, scaled_step
@@ -243,7 +243,7 @@ class LoopPeer:
 @cache
 def _needs_closure(step: Callable[..., object]) -> bool:
     """Return whether an optimizer's step computes the gradients itself, as that of L-BFGS does."""
-    argument = inspect.signature(step).parameters.get("closure")
+    argument = signature_of(step).parameters.get("closure")
     return argument is not None and argument.default is argument.empty
 
 
