@@ -34,13 +34,13 @@ class OuterStep:
         self.can_wait = False
         self._due: tuple[Train, Mapping[str, str]] | None = None
 
-    def progress(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return what must survive a restart, so that pruned weights stay 0."""
         changed = self._weights.changed_after_step
         return {"changed_after_step": sorted(changed)} if changed else {}
 
-    def restore(self, progress: Mapping[str, Any]) -> None:
-        self._weights.changed_after_step.update(progress.get("changed_after_step", ()))
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._weights.changed_after_step.update(state.get("changed_after_step", ()))
 
     def expect(self, request: Train, key_of_name: Mapping[str, str]) -> None:
         """Note that the model has just got the tensors of this request. Only those in `key_of_name` will move."""

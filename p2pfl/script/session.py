@@ -1,10 +1,10 @@
 """Answers a peer for `p2pfl.join`. It reaches the model only through `Weights`, and so imports no framework.
 
 After the script's hello, requests and answers alternate on a `Link` until the peer ends. At each `Train`, `next_round`
-returns, so that the user's code trains. Messages have tensors by name, never by key.
+returns, so that the user's code trains.
 """
 
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self, cast
 
@@ -32,14 +32,14 @@ from p2pfl.script.end_report import EndReport
 from p2pfl.script.frameworks import as_given
 from p2pfl.script.hints.first_update import FirstUpdate
 from p2pfl.script.job_parameters import verify_received
+from p2pfl.script.job_tensors import JobTensors
+from p2pfl.script.kept_parts import KeptParts
 from p2pfl.script.links.base_hashes import verify_base
 from p2pfl.script.links.link import KeepsNotes, Link, Resumable
-from p2pfl.script.links.tensor_keys import is_personal, match
 from p2pfl.script.loaders.batches import Batches
 from p2pfl.script.member_seed import refresh_generators
 from p2pfl.script.mistake_watch import MistakeWatch
 from p2pfl.script.model.leaves import is_torch_model
-from p2pfl.script.model.loss_buffers import LossBuffers, unchanged
 from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.outer_step import OuterStep
 from p2pfl.script.own_statistics import OwnStatistics
@@ -55,7 +55,6 @@ from p2pfl.script.stops import (
     raise_failure,
     reject_result,
     standing,
-    stop,
     verify_not_stopped,
 )
 from p2pfl.script.warning import Mistake, show, warn
@@ -123,21 +122,25 @@ class Session:
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
         self.evaluation = Evaluation(weights, evaluate, self._ranks)
-        self._loss_buffers = LossBuffers(weights)
+        self._tensors = JobTensors(weights, is_first_rank=self.is_first_rank)
         self._read_charter()
         begin_anew(self.terms.initial)
         self.watch = MistakeWatch(
-            weights, self.terms, self._key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
+            weights, self.terms, self._tensors.key_of_name, is_first_rank=self.is_first_rank, has_trainer=has_trainer
         )
         self._statistics = OwnStatistics(
             link, weights, is_wanted=own_statistics, watch=self.watch, prints=self.is_first_rank
         )
-        self._statistics.follow(self.terms, self._key_of_name)
+        self._statistics.follow(self.terms, self._tensors.key_of_name)
         self._replaced = ReplacedBuffers()
         self._first_update = FirstUpdate(link)
         if has_summed:
-            self._replaced.verify(lambda names: self._read(self._shared(names)), link, self.terms)
+            self._replaced.verify(self._tensors.read, link, self.terms)
         self.outer_step = OuterStep(link, weights, self.watch, self._ranks)
+        self._kept = KeptParts(weights)
+        self._kept.register(self.position, self.outer_step, self._tensors.loss_buffers)
+        if self._moments is not None:
+            self._kept.register(self._moments)
 
     @property
     def training(self) -> TrainingTerms:
@@ -167,7 +170,7 @@ class Session:
 
     @property
     def personal_keys(self) -> list[str]:
-        return [key for name, key in self._key_of_name.items() if is_personal(self.terms.charter, name)]
+        return self._tensors.personal_keys
 
     @property
     def _is_on_graph(self) -> bool:
@@ -180,7 +183,7 @@ class Session:
     @property
     def name_of_key(self) -> dict[str, str]:
         """For each key of the script's model, its name in the job's."""
-        return {key: name for name, key in self._key_of_name.items()}
+        return {key: name for name, key in self._tensors.key_of_name.items()}
 
     def store_note(self, note: Note) -> None:
         """Leave a note in the member's folder, if the script has one."""
@@ -196,7 +199,7 @@ class Session:
             if self.private is not None:
                 self.private.guard.admit(unlisted)
         self.has_started = True
-        self._loss_buffers.begin()
+        self._tensors.loss_buffers.begin()
         self._rounds.close()
         self._rounds = self._all_rounds()
 
@@ -230,7 +233,7 @@ class Session:
     def initial_model(self) -> dict[str, RawTensor]:
         """Return the job's initial tensors by the model's keys; none at other ranks than the first."""
         tensors = self._link.initial_model()
-        return {key: tensors[name] for name, key in self._key_of_name.items() if name in tensors}
+        return {key: tensors[name] for name, key in self._tensors.key_of_name.items() if name in tensors}
 
     def at_any_rank(self, own: bool) -> bool:
         """Return whether any rank has passed True."""
@@ -261,10 +264,10 @@ class Session:
         while self._link.connect():
             verified = self.terms.base
             self._read_charter()  # The members may have signed a new version meanwhile.
-            self._statistics.follow(self.terms, self._key_of_name)
+            self._statistics.follow(self.terms, self._tensors.key_of_name)
             if self.terms.base != verified:
                 self._verify_base()
-            self.watch.note_constants(self._key_of_name[name] for name in self.terms.base)
+            self.watch.note_constants(self._tensors.keys(self.terms.base))
             self.watch.begin_loop(self.terms, self.initial_model)
             yield from self._answer_requests()
             self.disconnect()
@@ -374,43 +377,52 @@ class Session:
             self.watch.read_constants()
             for warning in request.warnings:
                 show(warning)
-            if not isinstance(request, Train):
-                stage = self._stage_of(request) or stage
+            if isinstance(request, Train):
+                message = yield from self._train(request)
+                stage = f"after round {request.round + 1} of {self.training.rounds}"
+                continue
+            stage = _stage_of(request, self.training) or stage
             if isinstance(request, Pooled):
                 message = self.evaluation.compute(request, stage)
-                continue
-            if isinstance(request, Train):
-                self._paid_request = replace(request) if request.paid_steps else None
-                self._restore(request)
-                self.is_global = request.is_global
-            self.watch.note_request(request, is_global=self.is_global)
-            if isinstance(request, Train):
-                self.loss = None
-                self._last_round = request.round
-                self.evaluation.begin_round(request.round)
-                self._begin_steps(request)
-                self._apply_moments(request)
-                with (
-                    self.watch.round(request.round),
-                    self._statistics.round(request.round),
-                    self._first_update.round(self.terms),
-                ):
-                    moving = {name: self._key_of_name[name] for name in self._shared(self._key_of_name)}
-                    self.outer_step.expect(request, moving)
-                    yield request.round
-                    self.outer_step.add()
-                self._warn_if_window_is_ignored(request.round)
-                message = self._trained(request)
-                message.untrained = self._untrained()
-                message.validates = self.outer_step.can_wait
-                self.watch.note_trained(request, message)
-                self._first_update.check(self.terms, request, message)
-                self._replaced.note_trained(request, message)
-                self._statistics.store(request.round)
-                self.evaluation.forget()
-                stage = f"after round {request.round + 1} of {self.training.rounds}"
             else:
+                self.watch.note_request(request, is_global=self.is_global)
                 message = self._statistics.evaluate(self.evaluation, request, stage)
+
+    def _train(self, request: Train) -> Generator[int, None, TrainAnswer]:
+        """Yield the round, so that the user's loop trains, and return the answer."""
+        self._begin_round(request)
+        with (
+            self.watch.round(request.round),
+            self._statistics.round(request.round),
+            self._first_update.round(self.terms),
+        ):
+            self.outer_step.expect(request, self._tensors.loaded_keys)
+            yield request.round
+            self.outer_step.add()
+        self._warn_if_window_is_ignored(request.round)
+        answer = self._trained(request)
+        self.watch.note_trained(request, answer)
+        self._first_update.check(self.terms, request, answer)
+        self._replaced.note_trained(request, answer)
+        self._statistics.store(request.round)
+        self.evaluation.forget()
+        return answer
+
+    def _begin_round(self, request: Train) -> None:
+        self._paid_request = replace(request) if request.paid_steps else None
+        self._restore(request)
+        self.is_global = request.is_global
+        self.watch.note_request(request, is_global=self.is_global)
+        self.loss = None
+        self._last_round = request.round
+        self.evaluation.begin_round(request.round)
+        self.window = Window(self.training.window, self._ranks)
+        if self.private is None:
+            self.batches.begin_round(request.round, self.training, self.window)
+        else:
+            self.private.begin_round(request, self.terms.charter)
+        if self._moments is not None:
+            self._moments.apply(request, self._tensors.keys(request.moment_names))
 
     def _exchange(self, message: Answer) -> Request | None:
         """Send the message, wait for the next request, and write its tensors into the model."""
@@ -421,34 +433,10 @@ class Session:
     def _restore(self, request: Train) -> None:
         """After a restart, give the objects in `keep` their stored states."""
         if request.kept:
-            stored = self.weights.restore(bytes(request.kept))
-            if is_torch_model(self.weights.model) and (lost := cast("TorchWeights", self.weights).lost):
-                stop(lost)
-            self.position.load_state_dict(stored)
-            self.outer_step.restore(stored)
-            self._loss_buffers.restore(stored)
+            self._kept.restore(bytes(request.kept))
             self.batches.restore(self.position.batch_places or ())
-            if self._moments is not None:
-                self._moments.restore(stored)
             self.watch.note_restored()
             request.kept = b""  # frees the memory
-
-    def _apply_moments(self, request: Train) -> None:
-        if self._moments is not None and request.moment_names:
-            self._moments.apply(request, [self._key_of_name[name] for name in request.moment_names])
-
-    def _stage_of(self, request: EvaluateRequest | Pooled) -> str | None:
-        """Return which model a request is about, if the peer tells."""
-        training = self.terms.charter.training
-        if not self.training.rounds:
-            return "the job's model"
-        # After an early stop by the loss, the peer also counts rounds without training.
-        if not request.after_rounds or training.loss_patience is not None:
-            return None
-        is_shared = isinstance(request, Pooled) or request.shares
-        if training.monitor and not is_shared and request.after_rounds >= self.training.rounds:
-            return "the final model"
-        return f"after round {min(request.after_rounds, self.training.rounds)} of {self.training.rounds}"
 
     def disconnect(self) -> None:
         """End the connection to the peer."""
@@ -461,8 +449,7 @@ class Session:
         self.terms = self._link.terms()
         standing.only_warns = self.terms.only_warns
         verify_received(self.terms.charter.parameters, "p2pfl.join")
-        self._key_of_name, self._reshaped_personal = match(self.weights, self.terms)
-        self._constant_names = frozenset(self.terms.constants)
+        self._tensors.follow(self.terms)
         self.evaluation.follow(self.terms.charter)
         if self.terms.charter.budget is not None and is_torch_model(self.weights.model):
             from p2pfl.learning.dp_sgd.private_layers import verify_layers_for_sums  # noqa: PLC0415 - imports torch
@@ -470,15 +457,7 @@ class Session:
             verify_layers_for_sums(self.weights.model, "p2pfl.join")
 
     def _verify_base(self) -> None:
-        verify_base(self.weights, self.terms, self._key_of_name, self._ranks)
-
-    def _begin_steps(self, request: Train) -> None:
-        training = self.terms.charter.training
-        self.window = Window(training.window, self._ranks)
-        if self.private is None:
-            self.batches.begin_round(request.round, training, self.window)
-        else:
-            self.private.begin_round(request, self.terms.charter)
+        verify_base(self.weights, self.terms, self._tensors.key_of_name, self._ranks)
 
     def _hello(self) -> Hello:
         """Return the script's first message.
@@ -492,7 +471,7 @@ class Session:
         elif examples is None and self.terms.charter.averaging.weights == "samples":
             examples = partitioned_examples()
             warn_of_several_lengths()
-        personal = self._read(self._reshaped_personal)
+        personal = self._tensors.reshaped_personal()
         # Before 0.11.0, DP-SGD came with the promise that these hashes stay at the member.
         hides_same = self.terms.only_warns and self.terms.charter.is_private_script
         return Hello(
@@ -512,18 +491,7 @@ class Session:
         )
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
-        names = self._shared(tensors)
-        self.weights.write({self._key_of_name[name]: tensors[name] for name in names})
-        self.watch.note_constants(self._key_of_name[name] for name in names if name in self._constant_names)
-
-    def _shared(self, names: Iterable[str]) -> list[str]:
-        """Return the names without those of a loss's buffers, which are neither loaded nor sent."""
-        return [name for name in names if self._key_of_name[name] not in self._loss_buffers.keys]
-
-    def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
-        keys = {name: self._key_of_name[name] for name in names}
-        tensors = self.weights.read(list(keys.values()))
-        return {name: tensors[key] for name, key in keys.items() if key in tensors}
+        self.watch.note_constants(self._tensors.load(tensors))
 
     def _trained(self, request: Train) -> TrainAnswer:
         """Return the answer after a round's training. Raise `InvalidConfig` if that has changed a constant."""
@@ -532,26 +500,15 @@ class Session:
             self.position.note_batches(self.batches.places())
         # After the last round's answer, it would be too late to correct the script.
         self.watch.verify_constants(in_full=request.round == self.training.rounds - 1)
-        names = [name for name in self._key_of_name if name not in self._constant_names]
-        tensors = self._read(self._shared(names))
-        if self.is_first_rank and (of_loss := set(names) - tensors.keys()):
-            # A baseline's request has no tensors, and its initial model lacks the buffers that stay the site's own.
-            given = request.trained_from or self._link.initial_model()
-            tensors |= {name: unchanged(given[name]) for name in sorted(of_loss & given.keys())}
-        progress = self.position.state_dict() | self.outer_step.progress() | self._loss_buffers.progress()
-        if self._moments is None or not request.moment_names:
-            return TrainAnswer(self.loss, tensors, self.weights.kept_state(progress), steps)
-        kept = self.weights.kept_state(progress | self._moments.progress())
-        moments = self._moments.own([self._key_of_name[name] for name in request.moment_names])
-        return TrainAnswer(self.loss, tensors, kept, steps, moments=moments)
-
-    def _untrained(self) -> list[str]:
-        if not (self.training.traits.extrapolates and is_torch_model(self.weights.model)):
-            return []
-        from p2pfl.script.optimizers.untrained import untrained_keys  # noqa: PLC0415 - other frameworks need no torch
-
-        keys = untrained_keys(self.weights)
-        return [name for name, key in self._key_of_name.items() if key in keys and name not in self._constant_names]
+        return TrainAnswer(
+            self.loss,
+            self._tensors.update(lambda: request.trained_from or self._link.initial_model()),  # A baseline gets none.
+            self._kept.encoded(),
+            steps,
+            moments=None if self._moments is None else self._moments.own(),
+            untrained=self._tensors.untrained(),
+            validates=self.outer_step.can_wait,
+        )
 
     def _warn_if_window_is_ignored(self, round: int) -> None:
         if self.window.is_ignored() and self.is_first_rank and not self._has_warned_of_window:
@@ -559,3 +516,16 @@ class Session:
             seconds = self.terms.charter.training.window
             warning = IGNORES_WINDOW.format(round=round_text(round), seconds=seconds)
             warn(warning)
+
+
+def _stage_of(request: EvaluateRequest | Pooled, training: TrainingTerms) -> str | None:
+    """Return which model a request is about, if the peer tells."""
+    if not training.rounds:
+        return "the job's model"
+    # After an early stop by the loss, the peer also counts rounds without training.
+    if not request.after_rounds or training.loss_patience is not None:
+        return None
+    is_shared = isinstance(request, Pooled) or request.shares
+    if training.monitor and not is_shared and request.after_rounds >= training.rounds:
+        return "the final model"
+    return f"after round {min(request.after_rounds, training.rounds)} of {training.rounds}"

@@ -27,7 +27,7 @@ class LossBuffers:
         """Note their values before the first round."""
         self._first = self._first or self._weights.checksums(self.keys)
 
-    def progress(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return those that training has changed, such as running counts, which must survive a restart."""
         if not self.keys:
             return {}
@@ -35,8 +35,8 @@ class LossBuffers:
         tensors = self._weights.tensors()
         return {_CHANGED: {key: tensors[key] for key in changed}} if changed else {}
 
-    def restore(self, progress: Mapping[str, Any]) -> None:
-        for key, values in progress.get(_CHANGED, {}).items():
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for key, values in state.get(_CHANGED, {}).items():
             if key in self.keys:
                 self._weights.tensors()[key].copy_(values)
 

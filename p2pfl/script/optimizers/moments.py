@@ -25,22 +25,29 @@ _SHARDED = (
 
 
 class ScriptMoments:
-    """The moments of a torch model. `keys` are those of the tensors that the peer has named, in its order."""
+    """The moments of a torch model. Each round begins with `apply`."""
 
     def __init__(self, weights: Weights) -> None:
         self._weights = weights
         self._shared = SharedMoments()
+        self._keys: list[str] = []
+        """Of the tensors that the peer has named for this round, in its order."""
         self._may_warn = getattr(weights, "is_first_rank", True)
 
     def apply(self, request: Train, keys: list[str]) -> None:
         """Apply the request's average, if it has one. The optimizers must have been restored."""
+        self._keys = keys
+        if not keys:
+            return
         optimizers = self._optimizers()  # The first call begins to look out for those that are not in `keep`.
         if request.moments is not None:
-            self._shared.receive(self._tensors(keys), optimizers, request.moments.numbers(), request.members)
+            self._shared.receive(self._tensors(), optimizers, request.moments.numbers(), request.members)
 
-    def own(self, keys: list[str]) -> RawTensor:
-        """Return what this member adds to the sum."""
-        tensors, optimizers = self._tensors(keys), self._optimizers()
+    def own(self) -> RawTensor | None:
+        """Return what this member adds to the sum; None if the peer has not asked for that."""
+        if not self._keys:
+            return None
+        tensors, optimizers = self._tensors(), self._optimizers()
         has_zero = any(is_instance(each, "torch.distributed.optim", "ZeroRedundancyOptimizer") for each in optimizers)
         if self._may_warn and (has_zero or any(map(is_sharded, tensors.values()))):
             self._may_warn = False
@@ -49,21 +56,21 @@ class ScriptMoments:
         mark_idle(sent, tensors, optimizers)  # Weight decay changes them, which the peer would take for SGD's work.
         return RawTensor.of(sent)
 
-    def progress(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return what has to be stored with the optimizers in `keep`."""
         steps = {_PREFIX + key: step for key, step in self._shared.taken_at.items()}
-        return {**steps, _ADDED: dict(self._shared.added)} if self._weights.keep else {}
+        return {**steps, _ADDED: dict(self._shared.added)} if self._weights.keep and self._keys else {}
 
-    def restore(self, progress: Mapping[str, Any]) -> None:
-        """Take the entries that `progress` has returned."""
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Take the entries that `state_dict` has returned."""
         if self._weights.keep:
-            own = [key for key in progress if key.startswith(_PREFIX)]
-            self._shared.taken_at = {key.removeprefix(_PREFIX): progress[key] for key in own}
-            self._shared.added = dict(progress.get(_ADDED, {}))
+            own = [key for key in state if key.startswith(_PREFIX)]
+            self._shared.taken_at = {key.removeprefix(_PREFIX): state[key] for key in own}
+            self._shared.added = dict(state.get(_ADDED, {}))
 
-    def _tensors(self, keys: list[str]) -> dict[str, Tensor]:
+    def _tensors(self) -> dict[str, Tensor]:
         state = unwrapped(self._weights.model).state_dict(keep_vars=True)
-        return {key: state[key] for key in keys}
+        return {key: state[key] for key in self._keys}
 
     def _optimizers(self) -> list[Optimizer]:
         return optimizers_of(self._weights.model, self._weights.keep)[::-1]  # Those in `keep` come last, and count.
