@@ -22,6 +22,7 @@ from p2pfl.learning.steps.kept_state import load_into, state_of
 from p2pfl.learning.tensors.pieces import checksum, widened
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
+from p2pfl.learning.tensors.state_types import with_types
 from p2pfl.learning.tensors.subclasses import is_wrapper, plain_state
 from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
 from p2pfl.script.model import shards
@@ -29,6 +30,8 @@ from p2pfl.script.model.modules import Modules, parts_of, plain_averages_in
 from p2pfl.script.model.quantization import size_observers, watching_ranges
 from p2pfl.script.model.weights import Evaluate, Mark, Parts, grid_of
 from p2pfl.script.optimizers.held_weights import HeldWeights, from_distances, set_train_mode, train_mode_of
+from p2pfl.script.optimizers.in_place import Copier, keeping_containers
+from p2pfl.script.optimizers.kept_dict import KeptDict
 from p2pfl.script.optimizers.kept_format import FORMAT, OF_EACH_OBJECT, in_current_format
 from p2pfl.script.optimizers.kept_places import Label, places_in_keep, places_of_unlisted
 from p2pfl.script.optimizers.schedules import is_loader
@@ -276,9 +279,11 @@ class TorchWeights:
             "names": [names_in(each, model_state) for each in self.keep],
             "modes": list(map(train_mode_of, self.keep)),
             "late": [any(each is late for late in self._late) for each in self.keep],
+            "lasting": [each.lasting() if isinstance(each, KeptDict) else [] for each in self._storables],
             "listed": self._listed,
             "unstored": self._unstored,
             "dtypes": self._dtypes(),
+            "devices": self._devices(),
             "held": sorted(self._held.names),
             "counters": counters,
             "progress": dict(sorted((progress or {}).items())),
@@ -304,21 +309,18 @@ class TorchWeights:
                 set_train_mode(each, mode)
         states = from_distances(shards.with_sharded_tensors(kept["states"], model_state.values()), model_state)
         self._held.names.update(kept["held"])
-        for kind, place, state in zip(kept["kinds"], places, states, strict=True):
-            if self._has_begun and is_loader(self.keep[place]):
-                continue  # The script would go on with its iterator, which the loader's state would no longer follow.
-            try:
-                with warnings.catch_warnings():  # `restore_dtypes` undoes that cast.
-                    warnings.filterwarnings("ignore", "Optimizer.load_state_dict currently casts", FutureWarning)
-                    load_into(self._storables[place], state)
-            except ValueError as error:
-                raise InvalidConfig(
-                    f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it "
-                    "was then"
-                ) from error
-            if kept["dtypes"] == self._dtypes():
-                restore_dtypes(self._storables[place], state)
-        correct_rates(restored, kept["rates"])
+        copier = Copier(model_state.values())
+        has_moved = kept["devices"] not in (None, self._devices())
+        with keeping_containers(restored, copier):
+            for place, state, lasting in zip(places, states, kept["lasting"], strict=True):
+                if isinstance(target := self._storables[place], KeptDict):
+                    target.restore(with_types(state, target.state_dict), lasting, copier, has_moved=has_moved)
+                # A script that has begun would go on with its iterator, which a loader's state would no longer follow.
+                elif not (self._has_begun and is_loader(self.keep[place])):
+                    _load(type(self.keep[place]).__name__, target, state)
+                    if kept["dtypes"] == self._dtypes():
+                        restore_dtypes(target, state)
+            correct_rates(restored, kept["rates"])
         return dict(kept["progress"])
 
     def _placed(self, kept: dict[str, Any], model_state: Mapping[str, Tensor]) -> tuple[dict[str, Any], list[int]]:
@@ -344,6 +346,9 @@ class TorchWeights:
 
     def _dtypes(self) -> list[str]:
         return sorted({str(each.dtype) for each in self.model.parameters()})
+
+    def _devices(self) -> list[str]:
+        return sorted({each.device.type for each in self.model.parameters()})
 
     def _kinds(self) -> list[str]:
         return [type(each).__name__ for each in self.keep]
@@ -391,6 +396,17 @@ def other_number_of_ranks(before: int, now: int) -> InvalidConfig:
         f"p2pfl.join: keep has another state for each of the {before} ranks before the restart, and now there are "
         f"{now}; start {before} again"
     )
+
+
+def _load(kind: str, target: Any, state: Any) -> None:
+    try:
+        with warnings.catch_warnings():  # `restore_dtypes` undoes that cast.
+            warnings.filterwarnings("ignore", "Optimizer.load_state_dict currently casts", FutureWarning)
+            load_into(target, state)
+    except ValueError as error:
+        raise InvalidConfig(
+            f"p2pfl.join: {kind} in keep refuses its state from before the restart: {error}; make it as it was then"
+        ) from error
 
 
 def _verify_plain(model: nn.Module) -> None:

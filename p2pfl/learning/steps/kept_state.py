@@ -5,12 +5,14 @@ the user's, such as random generators.
 """
 
 import gc
+import zlib
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
 from p2pfl.core.errors import InvalidConfig
@@ -112,8 +114,13 @@ def state_of(stateful: Any) -> Any:
 
 def load_into(stateful: Any, state: Any) -> None:
     """Give an object back what `state_of` returned."""
-    if isinstance(stateful, torch.Generator):
+    if isinstance(stateful, torch.Generator) and state.shape != stateful.get_state().shape:
+        # It was on another kind of device. Its first seed would repeat the draws of the first rounds.
+        stateful.manual_seed(zlib.crc32(state.numpy().tobytes()))
+    elif isinstance(stateful, torch.Generator):
         stateful.set_state(state)
+    elif isinstance(stateful, GradScaler) and not state:  # It was switched off.
+        return
     elif isinstance(stateful, np.random.Generator):
         stateful.bit_generator.state = with_types(state, dict)
     else:

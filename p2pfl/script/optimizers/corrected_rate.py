@@ -4,13 +4,16 @@ The state is stored with the rate that the script began with. If the next script
 are scaled alike, so that a schedule goes on where it was.
 """
 
+import math
+
 from p2pfl.script.warning import Mistake, warn
 
 
 def correction(before: float, now: float, stored: float, *, is_scheduled: bool = False) -> float:
     """Return the factor for a `stored` rate, from the first rates of the earlier script and this one; 0 is unknown."""
     has_loaded_it = now == stored and not is_scheduled  # from a checkpoint of its own; a schedule knows its first rate
-    if not before or not now or now == before or has_loaded_it:
+    is_same = math.isclose(now, before, rel_tol=2**-23)  # One of them may have been a tensor of float32.
+    if not before or not now or is_same or has_loaded_it:
         return 1.0
     factor = now / before
     if stored and stored != before and not is_scheduled:

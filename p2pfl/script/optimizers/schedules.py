@@ -2,19 +2,43 @@
 
 import zlib
 from collections import deque
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.model.leaves import is_instance, is_leaf, values_of
 
+RATES_OF_GROUP = ("lr", "initial_lr", "max_lr", "min_lr")
+RATES_OF_SCHEDULE = ("base_lrs", "max_lrs", "_last_lr")
+_MAX_ITEMS = 1000
+"""Of a list or dict in which a wrapper holds others."""
+
 
 def bare_schedule(kept: Any) -> Any:
     """Return the scheduler inside Accelerate's wrapper, and any other object as it is."""
     return kept.scheduler if is_instance(kept, "accelerate.scheduler", "AcceleratedScheduler") else kept
+
+
+def schedules_of(objects: Sequence[Any], optimizer: Any) -> Iterator[Any]:
+    """Yield torch's schedulers of this optimizer among the objects, and those inside them."""
+    for each in objects:
+        schedule = bare_schedule(each)
+        is_of_torch = is_instance(schedule, "torch.optim.lr_scheduler", "LRScheduler")
+        if is_of_torch and schedule.optimizer.param_groups is optimizer.param_groups:  # Either may be a wrapper.
+            yield schedule
+            yield from schedules_of(getattr(schedule, "_schedulers", ()), optimizer)
+
+
+def held_by(wrapper: Any) -> Iterator[Any]:
+    """Yield an object's attributes, and the items of those that are containers."""
+    for attribute in getattr(wrapper, "__dict__", {}).values():
+        yield attribute
+        if isinstance(attribute, dict | list | tuple):
+            yield from islice(attribute.values() if isinstance(attribute, dict) else attribute, _MAX_ITEMS)
 
 
 def rates_in(keep: Sequence[Any]) -> tuple[float, ...]:

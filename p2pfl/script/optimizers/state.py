@@ -14,14 +14,13 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.optimizers.corrected_rate import correction
-from p2pfl.script.optimizers.schedules import bare_schedule
+from p2pfl.script.optimizers.kept_dict import KeptDict
+from p2pfl.script.optimizers.schedules import RATES_OF_GROUP, RATES_OF_SCHEDULE, bare_schedule, schedules_of
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
 
 Groups = Sequence[Sequence[tuple[str | None, bool]]]
 """For each tensor of each parameter group: its key in the model, if it has one, and whether it requires a gradient."""
-_RATES_OF_GROUP = ("lr", "initial_lr", "max_lr", "min_lr")
-_RATES_OF_SCHEDULE = ("base_lrs", "max_lrs", "_last_lr")
 _FIRST_RATES: WeakKeyDictionary[Any, list[float]] = WeakKeyDictionary()
 """By optimizer. One that joins again, as in a notebook, may have had its rates changed by the loop."""
 _TRAINED_BEFORE: WeakKeyDictionary[Any, list[Tensor]] = WeakKeyDictionary()
@@ -172,19 +171,10 @@ def correct_rates(keep: Sequence[Any], earlier_rates: Sequence[Sequence[float]])
             factor = correction(before, now, float(group.get("lr") or 0), is_scheduled="initial_lr" in group)
             if factor == 1:
                 continue
-            group.update({key: group[key] * factor for key in _RATES_OF_GROUP if key in group})
-            for schedule in set(_schedules(keep, optimizer)):
-                for name in vars(schedule).keys() & _RATES_OF_SCHEDULE:
+            group.update({key: group[key] * factor for key in RATES_OF_GROUP if key in group})
+            for schedule in set(schedules_of(keep, optimizer)):
+                for name in vars(schedule).keys() & RATES_OF_SCHEDULE:
                     getattr(schedule, name)[index] *= factor
-
-
-def _schedules(objects: Sequence[Any], optimizer: Any) -> Iterator[Any]:
-    for each in objects:
-        schedule = bare_schedule(each)
-        is_schedule = is_instance(schedule, "torch.optim.lr_scheduler", "LRScheduler")
-        if is_schedule and schedule.optimizer.param_groups is optimizer.param_groups:  # Either may be a wrapper.
-            yield schedule
-            yield from _schedules(getattr(schedule, "_schedulers", ()), optimizer)
 
 
 def warn_of_lost_accountant(keep: Sequence[Any], restored: Sequence[Any]) -> None:
@@ -207,7 +197,7 @@ def storable(kept: Any, model: nn.Module) -> Any:
         InvalidConfig: it is an optimizer whose state cannot be restored.
     """
     if isinstance(kept, dict) and not hasattr(kept, "load_state_dict"):
-        return _Numbers(kept, model)
+        return KeptDict(kept, model)
     if not is_instance(kept, "torch.distributed.optim", "ZeroRedundancyOptimizer"):
         return kept
     if kept._overlap_with_ddp:
@@ -216,27 +206,6 @@ def storable(kept: Any, model: nn.Module) -> Any:
             "turn that off, or remove it from keep"
         )
     return _ZeroShard(kept)
-
-
-class _Numbers:
-    """A dict of the script's, such as its counters, which is restored in place."""
-
-    def __init__(self, values: dict[Any, Any], model: nn.Module) -> None:
-        self._model = model
-        self._values = values
-
-    def state_dict(self) -> dict[Any, Any]:
-        return self._values
-
-    def load_state_dict(self, state: dict[Any, Any]) -> None:
-        for key, value in state.items():  # The `update` of a `Counter` would add.
-            present = self._values.get(key)
-            if not (
-                isinstance(present, Tensor) and present.requires_grad and present.is_leaf and torch.is_tensor(value)
-            ):
-                self._values[key] = value
-            elif present not in set(self._model.parameters()):  # An optimizer may train it, so it must stay itself.
-                present.data = value.to(present)
 
 
 class _ZeroShard:

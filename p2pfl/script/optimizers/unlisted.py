@@ -1,19 +1,20 @@
-"""Finds the torch optimizers and schedulers of a model that `keep` does not list, so that they are kept all the same.
+"""Finds a torch model's optimizers, schedulers and scaler that `keep` does not list, so that they are kept too.
 
 Those that exist when the script connects can be restored. One that it makes later matters only if it carries a state
 from one round into another: what is made anew or reset in each round needs no `keep`.
 """
 
 import gc
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import compress, islice
+from itertools import compress
 from typing import Any, NamedTuple
 from weakref import ref
 
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 
-from p2pfl.script.optimizers.schedules import bare_schedule, is_schedule, rates_in
+from p2pfl.script.optimizers.schedules import bare_schedule, held_by, is_schedule, rates_in
 from p2pfl.script.optimizers.state import optimizers_of, steps_of
 from p2pfl.script.warning import Mistake
 
@@ -29,12 +30,10 @@ NOT_STORED = Mistake(
 )
 _MAX_SEARCHES = 3
 """After the start. Each visits all objects of the process."""
-_MAX_ITEMS = 1000
-"""Of a list or dict in which a wrapper holds others."""
 
 
 def unlisted(model: nn.Module, keep: Sequence[Any]) -> list[Any]:
-    """Return the optimizers and then the schedulers for which nothing in `keep` stands, in one order at each start."""
+    """Return the optimizers, schedulers and scaler for which nothing in `keep` stands, in one order at each start."""
     objects = gc.get_objects()  # Neither does a parameter know its optimizers, nor an optimizer its schedulers.
     types = list(map(type, objects))
     ids = list(map(id, types))  # A metaclass may forbid hashing.
@@ -51,7 +50,12 @@ def unlisted(model: nn.Module, keep: Sequence[Any]) -> list[Any]:
     schedules = [each for each in steppers if is_schedule(each) and trained_by(_optimizer_of(each))]
     schedules.sort(key=lambda each: (type(each).__name__, trained_by(_optimizer_of(each)), _settings(each)))
     kept_optimizers = [each for each in keep if hasattr(each, "param_groups")]
-    return [*_outermost(optimizers, kept_optimizers), *_outermost(schedules, list(filter(is_schedule, keep)))]
+    kept_schedules = list(filter(is_schedule, keep))
+    # Nothing ties a scaler to its model, or tells two of them apart.
+    scalers = [each for each in steppers if isinstance(each, GradScaler) and each.is_enabled()]
+    if len(scalers) > 1 or any(isinstance(each, GradScaler) for each in keep):
+        scalers = []
+    return [*_outermost(optimizers, kept_optimizers), *_outermost(schedules, kept_schedules), *scalers]
 
 
 class _Seen(NamedTuple):
@@ -93,7 +97,8 @@ class LateWatch:
         may_have_schedule = (rates != self._rates or not self._searches) and not any(map(is_schedule, known))
         if stepped and (has_other_optimizer or may_have_schedule) and self._searches < _MAX_SEARCHES:
             self._searches += 1
-            watched = unlisted(self._model, [*self._keep, *lasting])
+            made_late = unlisted(self._model, [*self._keep, *lasting])
+            watched = [each for each in made_late if not isinstance(each, GradScaler)]  # It finds its scale again.
         self._seen = [(ref(each), _look_at(each, stepped)) for each in watched if hasattr(each, "__weakref__")]
         return lasting
 
@@ -142,13 +147,6 @@ def _is_in(each: object, others: Iterable[object]) -> bool:
 
 def _outermost(candidates: Sequence[Any], kept: Sequence[Any]) -> list[Any]:
     """Return those that are neither kept nor inside another. A wrapper's state stands for that of what it holds."""
-    inner = [each for wrapper in (*kept, *candidates) for each in _held_by(wrapper) if each is not wrapper]
+    inner = [each for wrapper in (*kept, *candidates) for each in held_by(wrapper) if each is not wrapper]
     listed = [*kept, *map(_groups_of, kept)]
     return [each for each in candidates if not (_is_in(each, (*kept, *inner)) or _is_in(_groups_of(each), listed))]
-
-
-def _held_by(wrapper: Any) -> Iterator[Any]:
-    for attribute in getattr(wrapper, "__dict__", {}).values():
-        yield attribute
-        if isinstance(attribute, dict | list | tuple):
-            yield from islice(attribute.values() if isinstance(attribute, dict) else attribute, _MAX_ITEMS)
