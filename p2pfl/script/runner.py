@@ -2,6 +2,7 @@
 
 import atexit
 import builtins
+import gc
 import os
 import runpy
 import signal
@@ -18,7 +19,6 @@ from types import ModuleType, TracebackType
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.imports import without_collection
-from p2pfl.script.exiting import exit_without_teardown, skip_needless_collection
 from p2pfl.script.libraries import import_leading, renew_multiprocessing
 from p2pfl.script.member_seed import seed_script
 from p2pfl.script.role import Role, own_role
@@ -52,9 +52,8 @@ def _main() -> None:
     is_file = Path(script).is_absolute()
     folder = str(Path(script).resolve().parent if is_file else Path.cwd())
     role = own_role()
-    may_be_fork = FORK_SERVER in os.environ
     sys.excepthook = partial(_report, role)
-    atexit.register(skip_needless_collection)  # first, so that it runs last
+    atexit.register(gc.unfreeze)  # A frozen library may hold a file of the script, which only a collection closes.
     file = Path(script) if is_file else None
     if role is None:
         _prepare_member(folder, file)
@@ -66,8 +65,6 @@ def _main() -> None:
         if error.code:  # Python shows exit handlers every uncaught error but this one.
             sys.last_value = error
         raise
-    if may_be_fork:
-        exit_without_teardown()
 
 
 def _run(script: str, file: Path | None) -> None:

@@ -229,12 +229,13 @@ class Copy:
             self._note(json.loads(line))
         if code is None:
             return
-        self.stop()
         if code or "leave" not in self.record.gates:
+            self.stop()
             raise self._failure(self._why_ended(code), "".join(deque(self._lines(), SHOWN_LINES)))
+        self.has_ended = True  # What it has left running, such as an upload, goes on as it would under `python`.
 
     def stop(self) -> None:
-        """Kill the copy and what it has started."""
+        """Kill the copy and what it has started, unless it has succeeded."""
         if not self.has_ended:
             with suppress(ProcessLookupError, PermissionError):  # The group has no live process.
                 os.killpg(self._process.pid, signal.SIGKILL)

@@ -148,22 +148,31 @@ def test_the_first_copy_outlives_a_refusal_to_fork(copies, library):
     assert first._process.wait() == 0
 
 
-def test_a_fork_skips_native_exit_handlers_only_without_an_open_file(copies):
+def test_a_fork_runs_all_exit_handlers(copies):
     copies.write(NATIVE_ENDING)
-    for arguments, lines in {(): ["thread", "atexit", "C"], ("file",): ["thread", "atexit", "C", "handler"]}.items():
-        copy = copies.start(*arguments, PYTHONUNBUFFERED="")
-        assert copy._process.wait() == 0
-        assert (copy.role.folder / "log.txt").read_text().split() == lines
+    copy = copies.start(PYTHONUNBUFFERED="")
+    assert copy._process.wait() == 0
+    assert (copy.role.folder / "log.txt").read_text().split() == ["thread", "atexit", "C", "handler"]
 
 
-def test_triton_costs_a_fork_no_teardown_and_lists_no_leaks_in_one(copies):
+def test_triton_lists_no_leaks_in_a_fork(copies):
     pytest.importorskip("triton")
-    script = NATIVE_ENDING.replace('libc.fopen(b"file", b"w")', "sys.stdout = sys.stderr")
-    copies.write(script, "import io, triton, zipfile\nFINALIZED = zipfile.ZipFile(io.BytesIO(), 'w')", "import timm")
-    for arguments, last in {(): [], ("redirected",): ["handler"]}.items():
-        copy = copies.start(*arguments, PYTHONUNBUFFERED="")
-        assert copy._process.wait() == 0
-        assert (copy.role.folder / "log.txt").read_text().split() == ["thread", "atexit", "C", *last]
+    copies.write("", "import triton", "import timm")
+    copy = copies.start()
+    assert copy._process.wait() == 0
+    assert not (copy.role.folder / "log.txt").read_text()
+
+
+def test_what_a_successful_copy_has_left_running_goes_on(copies):
+    os.mkfifo("upload")
+    leave = "from p2pfl.script.role import own_role\nown_role().tell('arrived', gate='leave')"
+    copies.write(f"import subprocess\nsubprocess.Popen('echo whole > upload', shell=True)\n{leave}")
+    copy = copies.start()
+    copy._process.wait()
+    copy.poll()
+    copy.stop()
+    os.killpg(copy._process.pid, 0)
+    assert Path("upload").read_text() == "whole\n"
 
 
 NATIVE_ENDING = """
@@ -174,7 +183,6 @@ libc.__cxa_atexit(libc.puts, ctypes.c_void_p(libc.strdup(b"handler")), None)
 libc.puts(b"C")
 atexit.register(print, "atexit")
 threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
-if sys.argv[1:]: libc.fopen(b"file", b"w")
 """
 ENDING = """
 import atexit, threading, timm
@@ -203,14 +211,16 @@ class Logger:
     def __del__(self, mkdir=os.mkdir, name=sys.argv[1]):
         mkdir(name)
 
-timm.cycle = [vars(timm), Logger()]
+def history(mkdir=os.mkdir, name=sys.argv[1]):
+    try:
+        yield
+    finally:
+        mkdir(name + "-history")
+
+timm.cycle = [vars(timm), Logger(), history()]
+next(timm.cycle[-1])
 show()
 """
-
-
-def test_an_object_of_an_unhashable_class_does_not_fail_the_exit(copies):
-    copies.write("unit = type('Meta', (type,), {'__hash__': None})('Unit', (), {})()\nshow()")
-    assert copies.run()["code"] == 0
 
 
 def test_the_scripts_objects_are_finalized_at_exit(copies):
@@ -218,6 +228,7 @@ def test_the_scripts_objects_are_finalized_at_exit(copies):
     for name in ("first", "fork"):
         copies.run(name)
         assert Path(name).exists()
+        assert Path(f"{name}-history").exists()
 
 
 @pytest.mark.parametrize(
