@@ -11,13 +11,16 @@ import numpy as np
 import pytest
 import torch
 
+import p2pfl
 from p2pfl.script.comparison import Comparison
 from p2pfl.script.mistakes import written_files
+from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.trial.layers import watch_first_batch
 from p2pfl.trial.copies import Copy, Record
 from p2pfl.trial.results import NOT_COMPARABLE, missing_steps
 from p2pfl.trial.same_data import same_data_warnings
 from tests.pump import charter_for
+from tests.script.stand_in import StandIn
 
 OWN = {"north": (0.5, 0.8), "south": (0.4, 0.7)}
 EQUAL = {"north": (0.5, 0.8), "south": (0.5, 0.8)}
@@ -70,6 +73,16 @@ def saves_and_reloads(_site):
     torch.load("best.pt")
 
 
+def saves_beside_the_others(site):
+    """The check at its end searches all new files for its model."""
+    model = torch.nn.Linear(20, 2)
+    with StandIn(model, 1).as_peer():
+        for _ in p2pfl.join("bank", model):
+            model.weight.data += 0.1
+    torch.save(model, f"model-{site}.pt")
+    check_last_join()
+
+
 @pytest.mark.parametrize(
     ("script", "accuracies", "is_named"),
     [
@@ -78,6 +91,7 @@ def saves_and_reloads(_site):
         (cached(downloads=True), OWN, False),
         (cached(downloads=True), EQUAL, True),
         (saves_and_reloads, OWN, False),
+        (saves_beside_the_others, OWN, False),
     ],
 )
 def test_a_file_that_another_site_has_written_is_named(run_copy, script, accuracies, is_named):

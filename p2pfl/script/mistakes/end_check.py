@@ -23,7 +23,7 @@ from p2pfl.core.text import counted, printable, round_text
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, are_among, excerpts_of, has_floats_named, is_telling
 from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
 from p2pfl.script.mistakes.saves_log import SavesLog
-from p2pfl.script.mistakes.written_files import MAX_PATHS, WrittenFiles
+from p2pfl.script.mistakes.written_files import MAX_PATHS, WrittenFiles, own_reads
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.own_results import absent_labels
@@ -204,7 +204,9 @@ class EndCheck:
         has_result, self._has_result = self._has_result, False
         if not has_result or getattr(sys, "last_value", None) is not self._earlier_error:
             return
-        if self._files is not None and (mistake := self._mistake_in(self._files)):
+        with own_reads():  # In a trial, the search also opens the files that other copies have saved.
+            mistake = None if self._files is None else self._mistake_in(self._files)
+        if mistake:
             report = fail_at_exit if self.has_only_local else warn
             report(mistake)
         if self.has_saved_result is not False:  # Otherwise the next start must still recognize the earlier models.

@@ -11,8 +11,9 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, partial, wraps
 from itertools import islice
 from pathlib import Path
@@ -55,6 +56,7 @@ _originals: dict[tuple[Any, str], tuple[Any, Any]] = {}
 _wrapping: set[WrittenFiles] = set()
 _reports: list[Callable[[Path], None]] = []
 _audits: list[Callable[[str, tuple[Any, ...]], None]] = []
+_is_own_read = ContextVar("is_own_read", default=False)
 _lock = threading.Lock()
 os.register_at_fork(after_in_child=_watches.clear)
 
@@ -164,6 +166,13 @@ def entries_in(folders: Mapping[Path, int], without: Iterable[Path] = ()) -> lis
     return paths
 
 
+@contextmanager
+def own_reads() -> Iterator[None]:
+    """Keep what p2pfl reads in this block from counting as the script's data."""
+    with _is_own_read.set(True):
+        yield
+
+
 def report_to_launcher(role: Role) -> None:
     """Tell each path below the working folder that a trial's copy changes. A file's time does not say who wrote it.
 
@@ -182,7 +191,7 @@ def report_to_launcher(role: Role) -> None:
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event in _OF_DOWNLOADS and ("connected", root) not in told:
             report("connected", root)
-        elif event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND):
+        elif event == "open" and not (arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND) or _is_own_read.get()):
             with suppress(OSError, TypeError, ValueError):
                 path = Path(os.fsdecode(arguments[0]))
                 about = path.stat()
