@@ -12,7 +12,6 @@ Whenever no process runs, the runner checks these cases, and the first that hold
 8. Otherwise wait.
 """
 
-import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -34,6 +33,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process
 from p2pfl.node.disk.data_digests import read_used_data
 from p2pfl.node.jobs.kind import OwnJob, Result, kind_named
+from p2pfl.node.monitoring.status import is_disk_full
 
 RESTARTS = 3
 """How often a job's process is started again after it has died, while the standing peer stays up."""
@@ -41,8 +41,6 @@ GRACE = 60.0
 """Seconds that a process gets to finish after the others have ended, as to save and evaluate its model. A guess."""
 SHORT_GRACE = 5.0
 """How long a process may go on after too many members have failed. It may be about to find the same fault."""
-FULL_DISK_BYTES = 1 << 20
-"""If a process has died without noting a cause, and fewer bytes than this are free, the cause is a full disk."""
 CLOCK_SLACK = 10.0
 """Seconds by which the wall clock may drift from a process's timers during a wait. A guess."""
 LOOK = 0.25
@@ -157,6 +155,8 @@ class Runner:
             return failed_end(self._job.id, outcome, self._cause_of_death(code))
         # The log does not get the problem's text: that may quote data, and logs are often sent elsewhere.
         how = f"signal {-code} ended it" if code < 0 else "`p2pfl jobs` says why"
+        if self._cause_of_death(code) is Cause.DISK:  # The problem itself may not have been written.
+            how = "the disk is full or not writable"
         self._tell(f"its process has failed: {how}; it is started again")
         await trio.sleep(self._deaths - 1)
         return None
@@ -198,7 +198,7 @@ class Runner:
         """Return the cause that the other members learn, for a process that has ended with this exit code."""
         if (noted := self._folder.cause) is not None:
             return noted
-        if shutil.disk_usage(self._job.home.path).free < FULL_DISK_BYTES:
+        if is_disk_full(self._job.home.path):
             return Cause.DISK
         # The system sends SIGKILL when memory runs out. But that may depend on the rows, about which a job with
         # differential privacy must show nothing.

@@ -23,6 +23,7 @@ from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.table_warnings import serious_warnings
 from p2pfl.node.jobs.kind import Family, family_of
+from p2pfl.node.monitoring.status import is_disk_full
 from p2pfl.node.network.transfers import Transfer
 
 SHORT = 8
@@ -233,6 +234,8 @@ def _local_state(file: LedgerFile, job: JobEntries, status: JobStatus, *, takes_
         return _LocalState()
     folder = JobFolder.of(file.home, job.id)
     problem = folder.problem
+    if not problem and state is State.RUNNING and is_disk_full(folder.path):  # No problem can be written there.
+        problem = "the disk of this member's folder is full; make room, as with p2pfl clean"
     step = folder.step if state is State.RUNNING else None
     training = None if step is None else folder.training_status
     transfers = () if training is None else training.running_transfers(time.time())

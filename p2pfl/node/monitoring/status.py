@@ -28,12 +28,19 @@ from p2pfl.node.monitoring.charter_status import CharterStatus, charter_status
 from p2pfl.node.monitoring.member_status import STARTING, DiskStatus, ModelStatus, Status
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, Progress, read_progress
 
+FULL_DISK_BYTES = 1 << 20
+"""With fewer free bytes, a disk counts as full. A failed write gives a few blocks back."""
+
 
 def free_bytes(path: Path) -> int:
     """Return how many bytes are free on the disk that holds `path`, or will hold it."""
     while not path.exists():
         path = path.parent
     return shutil.disk_usage(path).free
+
+
+def is_disk_full(path: Path) -> bool:
+    return free_bytes(path) < FULL_DISK_BYTES
 
 
 def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:

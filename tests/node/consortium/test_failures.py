@@ -23,6 +23,7 @@ from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.data_digests import read_used_data
 from p2pfl.node.jobs.kind import Result
+from p2pfl.node.monitoring import status
 from tests.node.charter.versions import put_in_force
 from tests.node.consortium import offline
 from tests.node.consortium.dishonest import scheduler_of
@@ -102,6 +103,18 @@ def test_a_job_that_can_spare_a_member_goes_on(banks, monkeypatch):
     monkeypatch.setattr(offline.Toy, "can_finish", lambda _self, _job, remaining: len(remaining) == 2)
     monkeypatch.setattr(offline.Toy, "run", lambda *_: Result("1" * 64))
     assert run_at(banks, "bank-a", job, monkeypatch).outcome == "done"
+
+
+def test_a_full_disk_is_named_although_no_problem_can_be_written(banks, monkeypatch, p2pfl, capsys):
+    async def fails_in_silence(*_):
+        return process.FAILED
+
+    job = in_force(banks)
+    assert not job.problem
+    monkeypatch.setattr(status, "free_bytes", lambda _: 0)
+    assert "disk of this member's folder is full" in p2pfl("jobs", banks.folders["bank-a"], job.id)
+    run_at(banks, "bank-a", job, monkeypatch, fails_in_silence)
+    assert "its process has failed: the disk is full" in capsys.readouterr().out
 
 
 def raised_from(cause):
