@@ -16,3 +16,16 @@ def device(request):
     torch.set_default_device(DEVICE if request.param == "default" else None)
     yield DEVICE
     torch.set_default_device(None)
+
+
+@pytest.fixture(autouse=True)
+def usable_device():
+    """Fail the test that breaks the simulated device, and none after it."""
+    from tests.device import simulated
+    from tests.device.chosen import DEVICE
+
+    yield
+    if DEVICE.type == simulated.NAME:
+        assertions = simulated.counter("assertions")
+        tripped, assertions.value = assertions.value, 0
+        assert not tripped

@@ -1,5 +1,6 @@
 // A second torch device whose memory is the host's, and whose kernels are the CPU's. It has the limits of both kinds
-// of GPU: it refuses the CPU's tensors and generators, as CUDA does, and float64, as MPS does.
+// of GPU: it refuses the CPU's tensors and generators, as CUDA does, and float64, as MPS does. As on CUDA, a value
+// out of range in a kernel makes the device unusable.
 #include <ATen/EmptyTensor.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <ATen/native/CPUFallback.h>
@@ -11,9 +12,12 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/library.h>
 
+#include <regex>
+
 extern "C" {
 int64_t waits = 0;         // how often the CPU has needed a result of the device
 int64_t copied_bytes = 0;  // within the device
+int64_t assertions = 0;    // that kernels have tripped
 }
 
 namespace {
@@ -115,8 +119,11 @@ Tensor& with_storage(Tensor& tensor, Storage storage) {
 
 void run_kernel(const c10::OperatorHandle& operation, torch::jit::Stack* stack) {
   const auto& name = operation.schema().name();
+  TORCH_CHECK(!assertions, "device-side assert triggered");
+  bool takes_numbers = !name.starts_with("aten::_fused_");  // Those need even their counts of steps on the device.
   auto verify = [&](const Tensor& tensor) {
-    TORCH_CHECK(!tensor.defined() || !tensor.is_cpu() || !tensor.dim(), "tensors of two devices in ", name);
+    bool is_number = tensor.defined() && !tensor.dim() && takes_numbers;
+    TORCH_CHECK(!tensor.defined() || !tensor.is_cpu() || is_number, "tensors of two devices in ", name);
   };
   for (auto& argument : torch::jit::last(stack, operation.schema().arguments().size())) {
     if (argument.isTensor()) verify(argument.toTensor());
@@ -133,7 +140,13 @@ void run_kernel(const c10::OperatorHandle& operation, torch::jit::Stack* stack) 
     Open() { open_kernels++; }
     ~Open() { open_kernels--; }
   } open;
-  native::cpu_fallback(operation, stack);
+  try {
+    native::cpu_fallback(operation, stack);
+  } catch (const c10::Error& error) {
+    static const std::regex of_values("out of (bounds|range|DATA)|between 0 and 1|valid range|probability|p_in|offsets");
+    assertions += std::regex_search(error.msg(), of_values) && !error.msg().starts_with("Dimension");
+    throw;
+  }
 }
 
 TORCH_LIBRARY(simulated, library) {

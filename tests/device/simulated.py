@@ -61,5 +61,5 @@ def _batch_norm(inputs, weight, bias, mean, variance, *options):
 
 
 def counter(name):
-    """Return `waits` or `copied_bytes`, whose `value` can be read and set."""
+    """Return `waits`, `copied_bytes` or `assertions`, whose `value` can be read and set."""
     return ctypes.c_int64.in_dll(library(), name)

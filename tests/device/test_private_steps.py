@@ -1,7 +1,5 @@
 """DP-SGD on a second device: the CPU's gradients, isolated rows, and few waits and copies."""
 
-import os
-
 import numpy as np
 import pytest
 import torch
@@ -9,13 +7,10 @@ from torch import nn
 from torch.nn.functional import batch_norm, cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
-from p2pfl.core.terms import ExampleTerms
-from p2pfl.crypto.suite import suite
-from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
 from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
-from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from tests.device import simulated
 from tests.device.chosen import DEVICE
+from tests.device.private import engine as any_engine
 
 pytestmark = pytest.mark.long
 
@@ -36,9 +31,8 @@ class Tagger(nn.Module):
         return self.head(self.base(tokens).mean(1))
 
 
-def engine(model, dataset=ROWS, loss=cross_entropy, **more):
-    noise = ExampleNoise(ExampleTerms(noise=0.01, clip=1.0, epsilon=3.0, rate=1.0), suite("aes"), os.urandom, 128)
-    return dataset_gradients(model, dataset, loss, noise=noise, batch_size=128, **more)
+def engine(model, dataset=ROWS, **more):
+    return any_engine(model, dataset, **more)
 
 
 @pytest.fixture(scope="module")

@@ -70,8 +70,7 @@ def dataset_gradients(
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if not parameters:
         raise InvalidConfig("all parameters of the model are frozen; call requires_grad_() on those to train")
-    if len({parameter.device for parameter in parameters}) > 1:
-        raise InvalidConfig("DP-SGD needs all trained parameters on one device; call model.to(device)")
+    _verify_devices(model)
     verify_rounding(noise.terms.noise, noise.terms.clip, sum(parameter.numel() for parameter in parameters))
     examples = _examples(dataset, collate)
     left_out = None if numbers is None else numbers == _NOBODY
@@ -117,6 +116,18 @@ def held_out_units(dataset: Any, persons: Any, collate: Collate | None) -> tuple
     left_out = None if numbers is None else numbers == _NOBODY
     units = SamplingUnits(Data(examples, examples, persons=numbers), os.urandom, left_out)
     return examples, units, left_out is not None and bool(left_out.any())
+
+
+def _verify_devices(model: nn.Module) -> None:
+    """Only the CPU and the device of the trained parameters get secret seeds, and checks of ranges."""
+    first, trained = next((name, each) for name, each in model.named_parameters() if each.requires_grad)
+    for name, each in model.named_parameters():
+        may_be_elsewhere = not each.requires_grad and (each.is_cpu or each.is_meta)
+        if each.device != trained.device and not may_be_elsewhere:
+            raise InvalidConfig(
+                f"DP-SGD trains on one device, but {first} is on {trained.device} and {name} on {each.device}; call "
+                "model.to(device), and leave only frozen layers on the CPU"
+            )
 
 
 def _length(dataset: Any) -> int:

@@ -17,7 +17,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from p2pfl.learning.dp_sgd.factors import Factoring, Factors, may_be_factored
 from p2pfl.learning.dp_sgd.range_checks import RangeChecks
 from p2pfl.learning.dp_sgd.reachable_state import MODEL, ReachableState
-from p2pfl.learning.nested import Nested, call, each
+from p2pfl.learning.nested import Nested, call, each, tensors
 
 Loss = Callable[[Nested, Nested], Tensor]
 Example = tuple[Nested, Nested]
@@ -161,14 +161,28 @@ class IsolatedModel:
 
 
 class _UnderVmap(Factoring):
-    """Also raises at `tensor.data = value`, which under `vmap` damages the tensor, and then crashes the process."""
+    """Also raises at what `vmap` does not compute for each example alone, so that such a model gets no batches."""
 
     _SETTER = vars(torch._C.TensorBase)["data"].__set__
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func == self._SETTER:
+        if func == self._SETTER:  # It damages the tensor, and then crashes the process.
             raise RuntimeError("vmap allows no assignment to .data")
+        # For these, `vmap` joins the examples' tensors and shifts their indices. One that is negative or too large
+        # would read or write the next example's values.
+        name = getattr(func, "__name__", "").partition(".")[0]
+        if name in ("embedding", "index_fill", "index_fill_"):
+            of_examples = sum(map(_differs_by_example, tensors([args, kwargs])))
+            if of_examples > 1 or (of_examples and name != "embedding"):
+                raise RuntimeError(f"under vmap, {name} can reach another example")
         return super().__torch_function__(func, types, args, kwargs)
+
+
+def _differs_by_example(tensor: Tensor) -> bool:
+    functorch = torch._C._functorch
+    while functorch.is_gradtrackingtensor(tensor):
+        tensor = functorch.get_unwrapped(tensor)
+    return functorch.is_batchedtensor(tensor)
 
 
 @contextmanager

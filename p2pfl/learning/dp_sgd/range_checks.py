@@ -1,60 +1,145 @@
-"""Lets a label or an index that is out of range fail on every device as it does on the CPU.
+"""Keeps a label, an index or a probability that is out of range from a device's kernels.
 
 On CUDA it would trip an assertion in the kernel, after which the process cannot use the device. One example would then
-end a training, which other members see.
+end a training, which other members see. The checks sit below torch's functions and below `vmap`, where the many ways to
+write a lookup or a loss have become a few operations.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import functional
-from torch.overrides import TorchFunctionMode
+from torch._C import DispatchKey
+from torch.utils._python_dispatch import TorchDispatchMode
+
+OUT_OF_RANGE = "a label, an index or a probability is out of range"
+_Arguments = Mapping[str, Any]
+_Rule = Callable[[_Arguments], dict[str, Any]]
+"""Gets an operation's arguments by name, and returns some of them with valid values in place of all others."""
 
 
-class RangeChecks(TorchFunctionMode):
-    """Raises `IndexError` before the usual losses and lookups get a value that is out of range, also under `vmap`."""
+class RangeChecks(TorchDispatchMode):
+    """Raises `IndexError` where a CPU's kernel would raise."""
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    supports_higher_order_operators = True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func in _CHECKS:
-            _CHECKS[func](*args, **kwargs)
+        name, positions = _described(func)
+        if name in _COMPOSITE:
+            with self:
+                return func._op_dk(DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
+        if name in _RULES:
+            given = dict(zip(positions, args, strict=False)) | kwargs
+            for key, valid in _RULES[name](given).items():
+                pairs = zip(given[key], valid, strict=True) if isinstance(valid, list) else [(given[key], valid)]
+                if any(new is not old and bool((new != old).any()) for old, new in pairs):
+                    raise IndexError(OUT_OF_RANGE)
         return func(*args, **kwargs)
 
 
-def _require(is_in_range: Tensor) -> None:
-    # `vmap` allows no branch on a value, so a lookup on the CPU does the raising.
-    index = (~is_in_range).any().long().reshape(1).cpu()
-    try:
-        torch.zeros(1, device="cpu")[index]
-    except IndexError:
-        raise IndexError("a label, an index or a probability is out of range") from None
+@cache
+def _described(operation: Any) -> tuple[str, list[str]]:
+    """Return the name that an operation shares with its variant in place, and the names of its arguments."""
+    if not hasattr(operation, "_schema"):  # such as `cond`
+        return "", []
+    return operation._opname.rstrip("_"), [each.name for each in operation._schema.arguments]
 
 
-def _classes(scores: Tensor, target: Tensor, *_: object, ignore_index: int = -100, **__: object) -> None:
-    if not target.is_floating_point():
-        labels, classes = target.long(), scores.shape[min(1, scores.ndim - 1)]
-        _require((labels == ignore_index) | ((labels >= 0) & (labels < classes)))
+def _within(indices: Tensor, size: int, *, from_end: bool = False) -> Tensor:
+    if not size and indices.numel():
+        raise IndexError(OUT_OF_RANGE)
+    return indices.clamp(-size if from_end else 0, size - 1)
 
 
-def _probabilities(predicted: Tensor, target: Tensor, *_: object, **__: object) -> None:
-    _require((predicted >= 0) & (predicted <= 1) & (target >= 0) & (target <= 1))
+def _size(tensor: Tensor, dim: int) -> int:
+    return tensor.shape[dim] if tensor.ndim else 1
 
 
-def _tokens(tokens: Tensor, weight: Tensor, *_: object, **__: object) -> None:
-    _require((tokens >= 0) & (tokens < len(weight)))
+def _along_dimension(given: _Arguments, *, from_end: bool = False) -> dict[str, Any]:
+    return {"index": _within(given["index"], _size(given["self"], given["dim"]), from_end=from_end)}
 
 
-def _lookup(table: Tensor, index: object) -> None:
-    if isinstance(index, Tensor) and index.dtype in (torch.int32, torch.int64):
-        _require((index >= -len(table)) & (index < len(table)))
+def _flat(given: _Arguments) -> dict[str, Any]:
+    return {"index": _within(given["index"], given["self"].numel(), from_end=True)}
 
 
-_CHECKS: dict[object, Callable[..., None]] = {
-    functional.cross_entropy: _classes,
-    functional.nll_loss: _classes,
-    functional.binary_cross_entropy: _probabilities,
-    functional.embedding: _tokens,
-    Tensor.__getitem__: _lookup,
+def _subscripts(given: _Arguments) -> dict[str, Any]:
+    valid = []
+    dim = 0
+    for index in given["indices"]:
+        is_mask = index is not None and index.dtype in (torch.bool, torch.uint8)
+        valid.append(index if index is None or is_mask else _within(index, given["self"].shape[dim], from_end=True))
+        dim += index.ndim if is_mask else 1
+    return {"indices": valid}
+
+
+def _tokens(given: _Arguments) -> dict[str, Any]:
+    valid = {"indices": _within(given["indices"], len(given.get("weight", given.get("self"))))}
+    if "offsets" in given and len(given["offsets"]):  # The first is 0, and none is below the one before it.
+        offsets = given["offsets"].clamp(0, len(given["indices"]))
+        valid["offsets"] = torch.cat([torch.zeros_like(offsets[:1]), offsets[1:]]).cummax(0).values
+    return valid
+
+
+def _labels(given: _Arguments) -> dict[str, Any]:
+    scores, target = given.get("self"), given["target"]
+    if target.is_floating_point():
+        return {}
+    classes = len(given["linear_weight"]) if scores is None else scores.shape[min(1, scores.ndim - 1)]
+    labels = _within(target.long(), classes).to(target.dtype)
+    if "ignore_index" in given:
+        labels = labels.where(target.long() != given["ignore_index"], target)
+    return {"target": labels}
+
+
+def _label_lists(given: _Arguments) -> dict[str, Any]:
+    return {"target": given["target"].clamp(-1, _size(given["self"], -1) - 1)}
+
+
+def _probabilities(*names: str) -> _Rule:
+    return lambda given: {name: given[name].nan_to_num(0).clamp(0, 1) for name in names}
+
+
+def _coins(given: _Arguments) -> dict[str, Any]:
+    if "p" not in given:
+        return _probabilities("self")(given)
+    return _probabilities("p")(given) if isinstance(given["p"], Tensor) else {}
+
+
+def _rates(given: _Arguments) -> dict[str, Any]:
+    return {"self": given["self"].nan_to_num(0, 0, 0).clamp(min=0)}
+
+
+def _shares(given: _Arguments) -> dict[str, Any]:
+    shares = _rates(given)["self"]
+    return {"self": shares.where(shares.sum(-1, keepdim=True) > 0, 1)}
+
+
+def _assertion(given: _Arguments) -> dict[str, Any]:
+    return {"self": given["self"].where(given["self"] != 0, torch.ones_like(given["self"]))}
+
+
+_OPERATIONS: dict[_Rule, str] = {
+    _along_dimension: "gather scatter scatter_add scatter_reduce index_select index_add index_copy index_reduce",
+    partial(_along_dimension, from_end=True): "index_fill",
+    _flat: "take put",
+    _subscripts: "index index_put _index_put_impl",
+    _tokens: "embedding embedding_renorm _embedding_bag _embedding_bag_forward_only",
+    _labels: "nll_loss_forward nll_loss2d_forward multi_margin_loss _linear_cross_entropy_batch_chunked "
+    "_linear_cross_entropy_batch_chunked_no_reduction",
+    _label_lists: "multilabel_margin_loss_forward",
+    _probabilities("self", "target"): "binary_cross_entropy",
+    _coins: "bernoulli",
+    _rates: "poisson",
+    _shares: "multinomial",
+    _assertion: "_assert_async",
 }
+_RULES = {name: rule for rule, names in _OPERATIONS.items() for name in names.split()}
+_COMPOSITE = frozenset({
+    "cross_entropy_loss", "nll_loss", "nll_loss_nd", "nll_loss2d", "multilabel_margin_loss", "embedding_bag", "one_hot",
+    "take_along_dim",
+})  # fmt: skip
+"""These consist of those operations, but arrive whole under `torch.inference_mode`."""

@@ -212,6 +212,25 @@ def test_a_value_out_of_range_reaches_no_kernel_of_a_device(token, label, loss, 
     assert not device.failed
 
 
+@pytest.mark.parametrize("label", [-1, 4])
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda outputs, targets: outputs.index_fill(1, targets, 0),
+        lambda outputs, targets: outputs * nn.functional.embedding(targets, outputs.T),
+    ],
+    ids=["index_fill", "embedding"],
+)
+def test_an_index_beyond_a_rows_own_values_reaches_no_other_row(use, label, monkeypatch):
+    monkeypatch.setattr(example_gradients, "batch_width", lambda *_: 3)
+    monkeypatch.setattr(example_gradients.ExampleGradients, "_draw_places", lambda _, indices, __: indices)
+    rows = TensorDataset(X[:3], torch.tensor([1, label, 1]))
+    private = engine(nn.Linear(16, 3), rows, lambda *pair: use(*pair).square().sum())
+    whole, others, outlier = (private.clipped.sum(torch.tensor(each)) for each in ([0, 1, 2], [0, 2], [1]))
+    assert others.any()
+    assert (whole == others + outlier).all()
+
+
 def test_the_checks_of_ranges_allow_vmap_and_ignored_labels():
     with RangeChecks():
         losses = torch.func.vmap(nn.CrossEntropyLoss(ignore_index=99))(
