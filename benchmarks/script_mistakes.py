@@ -1,15 +1,16 @@
-"""Which mistakes stop a script, how many honest ones are stopped, and who else ends with a worse model.
+"""Which mistakes stop a script, how many honest ones are stopped or fail at the end, and who deploys a worse model.
 
-    python benchmarks/script_mistakes.py      # about two minutes
+    python benchmarks/script_mistakes.py      # about four minutes
 
 Members train in numpy and average exactly, without peers. The checks are those of scripts and peers. Each job gets the
 hints and the `clip_norm` of a trial on its first member's rows, as with `--like`. A member knows its own steps, as with
-torch, and evaluates its loss after each round. A script that is stopped is corrected, and repeats the round.
+torch, and evaluates on 200 rows after each round. A script that is stopped is corrected, and repeats the round.
 
 The 144 honest jobs of 6 rounds combine IID data, label skew and feature shift; 100 to 30,000 rows; equal steps and
-epochs; new and pretrained models; SGD and Adam; with and without batch norm. Each mistake is made by one of three
-members with 600 rows each, in the 48 such settings. Another member is harmed if it ends with the exit code 0, and with
-an accuracy over 5 points below that of the same job without the mistake.
+epochs; new and pretrained models; SGD and Adam; with and without batch norm. The 48 settings with 100 rows also overfit
+for 30 rounds, with 15% wrong labels. Each mistake is made by one of three members with 600 rows each, in 48 settings:
+in a new job, and in one that continues an honest one. Each member's verdict is taken for three ways to report.
+`same_rows.py` measures with real peers whether members end with the same weights.
 """
 
 import argparse
@@ -18,29 +19,23 @@ import itertools
 import tempfile
 import time
 import warnings
-from collections import Counter
-from functools import cache
+from functools import cache, reduce
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 from harness.calibration import report
-from learning.numpy_members import HIDDEN, STATISTICS, STEPS, Learner, Model, Setting, initial_model
-from safetensors.numpy import save_file
+from learning.numpy_members import HELD_OUT, HIDDEN, STATISTICS, STEPS, Learner, Model, Setting, initial_model
 
 import p2pfl
 from p2pfl.core.charter import Charter
+from p2pfl.core.gain import modes_of
+from p2pfl.core.judgment import is_as_good, judge
 from p2pfl.core.terms.hints import HintTerms, TrialUpdate
-from p2pfl.core.trace import Evaluated
 from p2pfl.core.vector_layout import VectorLayout
-from p2pfl.learning.own_judgment import losses_of_mean
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.charter.new_charter import draft_charter
-from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
-from p2pfl.node.jobs.training.best_average import BIAS_LEARNED_ROUNDS
-from p2pfl.node.jobs.training.improvement import note_loss
-from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.node.jobs.training.script.update_fault import update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
@@ -65,7 +60,15 @@ MISTAKES = (
     "no training",
 )
 FALSE_SHARE = 1 / 200
-BEHIND = 0.05
+NEAR, FAR = 0.05, 0.15
+OVERFITTING_ROUNDS = 30
+WRONG_LABELS = 0.15
+REPORTS = {
+    "accuracy and loss": ("accuracy", "loss", "examples"),
+    "accuracy without examples": ("accuracy",),
+    "only a loss": ("loss", "examples"),
+}
+"""What `evaluate=` returns."""
 
 
 def main() -> None:
@@ -79,60 +82,55 @@ def main() -> None:
     choices = itertools.product(("iid", "label skew", "feature shift"), SIZES, *[(False, True)] * 4)
     settings = [Setting(str(random.choice(["digits", "synthetic"])), *each) for each in choices][:: arguments.every]
 
-    honest = [member for setting in settings for member in Job(setting, arguments.rounds, random).run()]
-    stopped = [member for member in honest if member.stop]
-    failed = [member for member in honest if member.fault]
-    for member in (*stopped, *failed):
-        change = f"accuracy {member.initial_accuracy:.2f} at first, {member.last_accuracy:.2f} in the last average"
-        print(f"honest: {member.setting}: {member.stop[:150] or member.fault}; {change}")
-    warned = sum(member.is_warned for member in honest)
-    print(f"of {len(honest)} honest members, {len(stopped)} are stopped, {len(failed)} fail at the end")
+    jobs = [Job(setting, arguments.rounds, random) for setting in settings]
+    small = [setting for setting in settings if setting.sizes == SIZES[0]]
+    overfitting = [Job(setting, OVERFITTING_ROUNDS, random, WRONG_LABELS) for setting in small]
+    alike = [Job(setting._replace(sizes=(600, 600, 600)), arguments.rounds, random) for setting in small]
+    continued = [job.continued() for job in alike]
+    groups = {"new": jobs, "overfitting": overfitting, "continued": continued}
+    honest = {name: [member for job in each for member in job.run()] for name, each in groups.items()}
+    members = [member for each in honest.values() for member in each]
+    stopped = [member for member in members if member.stop]
+    for member in stopped:
+        print(f"honest: {member.setting}: {member.stop[:150]}")
     figures = {
-        "honest members": len(honest),
-        "honest members warned": warned,
+        "honest members": len(members),
+        "honest members warned": sum(member.is_warned for member in members),
         "ms per round of 11 million weights": milliseconds(),
+        "jobs for each mistake": len(alike),
     }
-    targets = {
-        name: {"value": len(each) / len(honest), "target": FALSE_SHARE, "met": len(each) < FALSE_SHARE * len(honest)}
-        for name, each in (("false stops", stopped), ("honest members that fail at the end", failed))
-    }
+    targets = {"false stops": _rare(stopped, members)}
+    for way, names in REPORTS.items():
+        failed = [member for member in members if member.fails(way)]
+        for name, each in honest.items():
+            gaps = sorted(round(100 * member.behind) for member in each if member.fails(way))
+            print(f"{way}: {len(gaps)} of {len(each)} honest members of {name} jobs fail, behind by {gaps} points")
+        targets[f"honest members that fail, {way}"] = _rare(failed, members)
+        if "accuracy" in names:
+            targets[f"of them within 5 points, {way}"] = _none(sum(member.behind <= NEAR for member in failed))
 
-    alike = [setting._replace(sizes=(600, 600, 600)) for setting in settings if setting.sizes == SIZES[0]]
-    jobs = [Job(setting, arguments.rounds, random) for setting in alike]
-    plain = [job.run() for job in jobs]
-    for mistake in MISTAKES:
-        found, harmed = measure(mistake, jobs, plain)
-        figures[f"stopped: {mistake}"] = found
-        targets[f"others harmed: {mistake}"] = {"value": harmed, "target": 0, "met": not harmed}
-    report("script_mistakes", figures | {"jobs for each mistake": len(jobs)}, targets)
-
-
-def measure(mistake: str, jobs: list[Job], plain: list[list[Member]]) -> tuple[int, int]:
-    """Print and return in how many jobs the mistaken script is stopped, and how many other members are harmed."""
-    found = failed = 0
-    harmed: Counter[str] = Counter()
-    worst = 0.0
-    for job, without in zip(jobs, plain, strict=True):
-        mistaken, *others = job.run(mistake)
-        found += bool(mistaken.stop)
-        failed += sum(bool(member.fault) for member in others)
-        for member, usual in zip(others, without[1:], strict=True):
-            if not member.fault and (gap := usual.accuracy - member.accuracy) > BEHIND:
-                harmed[_kind_of(job.setting)] += 1
-                worst = max(worst, gap)
-    print(
-        f"{mistake}: stopped in {found} of {len(jobs)} jobs; of {2 * len(jobs)} other members, {failed} fail at the "
-        f"end, and {harmed.total()} are harmed, by at most {100 * worst:.0f} points",
-        *(f"  {count} with {kind}" for kind, count in harmed.items()),
-        sep="\n",
-    )
-    return found, harmed.total()
+    for name, each in (("new", alike), ("continued", continued)):
+        others = []
+        for mistake in MISTAKES:
+            ran = [job.run(mistake) for job in each]
+            figures[f"stopped in {name} jobs: {mistake}"] = sum(bool(mistaken.stop) for mistaken, *_ in ran)
+            others += [member for _, *rest in ran for member in rest]
+        figures[f"other members in {name} jobs"] = len(others)
+        for way in REPORTS:
+            gaps = [member.behind for member in others if not member.fails(way)]
+            figures[f"fail in {name} jobs, {way}"] = len(others) - len(gaps)
+            figures[f"deploy 5 to 15 points behind in {name} jobs, {way}"] = sum(NEAR < gap <= FAR for gap in gaps)
+            figures[f"worst deployed in {name} jobs, {way}"] = round(100 * max(gaps))
+            targets[f"deploy over 15 points behind in {name} jobs, {way}"] = _none(sum(gap > FAR for gap in gaps))
+    report("script_mistakes", figures, targets)
 
 
-def _kind_of(setting: Setting) -> str:
-    optimizer = "Adam" if setting.adam else "SGD"
-    layers = "batch norm" if setting.batch_norm else "no batch norm"
-    return f"{optimizer}, {layers}"
+def _rare(some: list[Member], of: list[Member]) -> dict[str, Any]:
+    return {"value": len(some) / len(of), "target": FALSE_SHARE, "met": len(some) < FALSE_SHARE * len(of)}
+
+
+def _none(count: int) -> dict[str, Any]:
+    return {"value": count, "target": 0, "met": not count}
 
 
 @cache
@@ -146,23 +144,36 @@ def charter_of(rounds: int) -> Charter:
 
 
 class Job:
-    """The members' data, and the terms that a trial has given."""
+    """The members' data, and the terms that a trial has given.
 
-    def __init__(self, setting: Setting, rounds: int, random: np.random.Generator) -> None:
+    Attributes:
+        earlier: each member's metrics of the global models of the job that this one continues.
+    """
+
+    def __init__(self, setting: Setting, rounds: int, random: np.random.Generator, wrong_labels: float = 0) -> None:
+        self.earlier: list[list[dict[str, float]]] = [[] for _ in setting.sizes]
         self.setting = setting
         self.initial = initial_model(setting, random)
         self.charter = charter_of(rounds)
         self.clip_norm = np.inf
-        learners = [Learner(setting, rows, random) for rows in setting.sizes]
+        learners = [Learner(setting, rows, random, wrong_labels) for rows in setting.sizes]
         self._learners = learners[0].partitions(len(learners))
         copies = self.run()
         self._learners = learners
         hint = TrialUpdate.rounded(*max(each.longest for each in copies))
         self.charter = self.charter.model_copy(update={"hints": HintTerms(updates=(hint,))})
-        losses = np.mean([each.losses for each in copies], axis=0)
+        losses = np.mean([[point["loss"] for point in each.curve] for each in copies], axis=0)
         curve = {0: {"loss": losses[0]}, rounds: {"loss": losses[-1]}}
         if not setting.epochs and is_clipping_safe(self.charter, [SimpleNamespace(drawn_steps={STEPS})], curve):
             self.clip_norm = CLIP_MARGIN * max(each.longest[0] for each in copies)
+
+    def continued(self) -> Job:
+        """Return a job that begins with this one's honest result."""
+        members = self.run()
+        following = copy.copy(self)
+        following.initial = members[0].average
+        following.earlier = [member.curve[1:] for member in members]
+        return following
 
     def run(self, mistake: str = "") -> list[Member]:
         """Train, and return the members. The first makes the mistake. Each call draws the same batches."""
@@ -175,8 +186,8 @@ class Job:
             average = {name: np.mean([member.model[name] for member in members], axis=0) for name in self.initial}
             for member in members:
                 member.see(number, average, len(members))
-        for member in members:
-            member.finish()
+        for member, earlier in zip(members, self.earlier, strict=True):
+            member.earlier = earlier
         return members
 
 
@@ -185,20 +196,21 @@ class Member:
 
     Attributes:
         stop: the error that has stopped its script; empty if none has.
-        fault: the kind of mistake in its result; empty if it ends with the exit code 0.
+        curve, earlier: its metrics of this job's global models from the initial one on, and of an earlier job's.
         longest: the norm and the steps of its longest update.
     """
 
     def __init__(self, job: Job, learner: Learner, mistake: str) -> None:
         self.setting = job.setting
-        self.stop = self.fault = ""
+        self.stop = ""
         self.is_warned = False
         self.longest = (0.0, 0)
         self._job = job
         self._right_learner = learner
         self._start_script(mistake)
-        self._averages = [job.initial]
-        self.losses = [self._learner.loss(job.initial)]
+        self.average = job.initial
+        self.curve = [self._metrics()]
+        self.earlier: list[dict[str, float]] = []
         size = len(_vector(job.initial))
         statistics = np.arange(size - 2 * HIDDEN if job.setting.batch_norm else size, size)
         self._updates = UpdateWatch(VectorLayout(size, exempt=statistics, variances=statistics[HIDDEN:]))
@@ -257,26 +269,26 @@ class Member:
 
     def see(self, number: int, average: Model, members: int) -> None:
         self.is_warned |= bool(self._updates.warning_for(number, _vector(average), 1 / members, members - 1))
-        self._averages.append(average)
-        self.losses.append(self._learner.loss(average))
+        self.average = average
+        self.curve.append(self._metrics())
 
-    def finish(self) -> None:
-        """Choose the last or the best average as `OwnBest` does, and judge it."""
-        *earlier, last = (losses_of_mean(loss, losses_of_mean(self.losses[0], None)) for loss in self.losses)
-        best = min(range(len(earlier)), key=lambda rounds: earlier[rounds].mean)
-        is_rejected = last.are_clearly_above(earlier[best], counts_bias=best >= BIAS_LEARNED_ROUNDS)
-        chosen = best if is_rejected else len(earlier)
-        self.initial_accuracy, self.last_accuracy, self.accuracy = (
-            self._learner.accuracy(self._averages[rounds]) for rounds in (0, -1, chosen)
-        )
-        with tempfile.TemporaryDirectory() as folder:
-            run = Path(folder)
-            (run / STOPS_FILE).touch()
-            save_file({}, run / MODEL_FILE, {"best_rounds": str(chosen)})
-            note_loss(run, self._job.charter, Evaluated(0, {"loss": self.losses[0]}))
-            note_loss(run, self._job.charter, Evaluated(len(earlier), {"loss": self.losses[chosen]}))
-            fault = result_fault(run, self._job.charter)
-        self.fault = "" if fault is None else fault.kind
+    def _metrics(self) -> dict[str, float]:
+        loss, accuracy = self._learner.loss(self.average), self._learner.accuracy(self.average)
+        return {"accuracy": accuracy, "loss": loss, "examples": HELD_OUT}
+
+    @property
+    def behind(self) -> float:
+        """By how much the result's accuracy is below that of the best global model, the initial one included."""
+        return round(max(point["accuracy"] for point in (*self.earlier, *self.curve)) - self.curve[-1]["accuracy"], 6)
+
+    def fails(self, way: str) -> bool:
+        """Return whether the result is rejected, if the script reports in this way."""
+        *seen, result = ({name: point[name] for name in REPORTS[way]} for point in (*self.earlier, *self.curve))
+        untrained = None if self.earlier else seen.pop(0)
+        modes = modes_of(result)
+        best = reduce(lambda best, point: point if is_as_good(point, best, modes) else best, seen)
+        judgment = judge(result, best, modes, untrained=untrained)
+        return judgment is not None and judgment.is_rejected
 
 
 def milliseconds() -> float:

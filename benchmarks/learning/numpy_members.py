@@ -60,7 +60,7 @@ class Learner:
     offset for each column.
     """
 
-    def __init__(self, setting: Setting, rows: int, random: np.random.Generator) -> None:
+    def __init__(self, setting: Setting, rows: int, random: np.random.Generator, wrong_labels: float = 0) -> None:
         inputs, labels = _table(setting.table)
         shares = random.dirichlet([0.2] * CLASSES) if setting.data == "label skew" else np.ones(CLASSES)
         chosen = random.choice(len(labels), rows + HELD_OUT, p=shares[labels] / shares[labels].sum())
@@ -72,6 +72,9 @@ class Learner:
         self.decay = 0.0
         self.steps = math.ceil(rows / BATCH) if setting.epochs else STEPS
         self._targets = np.eye(CLASSES, dtype=np.float32)[labels[chosen]]
+        if wrong_labels:
+            is_wrong = random.random(len(chosen)) < wrong_labels
+            self._targets[is_wrong] = np.eye(CLASSES)[random.integers(CLASSES, size=is_wrong.sum())]
         self._setting = setting
         self._random = random
         self._steps_made = 0

@@ -35,6 +35,20 @@ Finetuned = Annotated[
     bool,
     typer.Option("--finetuned", help="Use this member's personalized model, or what p2pfl finetune has last made."),
 ]
+Unfinished = Annotated[
+    bool,
+    typer.Option(
+        "--unfinished", help="Use the last average of a job that has failed or was stopped, or a rejected result."
+    ),
+]
+Best = Annotated[
+    bool,
+    typer.Option(
+        "--best",
+        help="Use the best global model: by training.monitor, or else, and if the result is rejected, on this "
+        "member's held-out data.",
+    ),
+]
 LabelledFile = Annotated[
     Path | None,
     typer.Argument(
@@ -214,6 +228,8 @@ def predict(
     ] = None,
     *,
     finetuned: Finetuned = False,
+    unfinished: Unfinished = False,
+    best: Best = False,
 ) -> None:
     """Classify examples with a run's model. Prints CSV with the label and the probability of each class.
 
@@ -221,7 +237,7 @@ def predict(
     label; the column `problem` says why.
     """
     from p2pfl.models.deadline import Deadline
-    from p2pfl.models.opening import open_model
+    from p2pfl.models.opening import open_for_use
     from p2pfl.models.predictions import PredictOptions
     from p2pfl.node.disk.table_files import as_csv, verify_output, write_table
 
@@ -230,7 +246,8 @@ def predict(
     cells = applicant_cells(applicant or ())
     if output is not None:
         verify_output(output, data)
-    model = with_warning(open_model(run, chosen_job(run, job or newest_training(run)), member, finetuned=finetuned))
+    handle = chosen_job(run, job or newest_training(run))
+    model = with_warning(open_for_use(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best))
     end = None if deadline is None else Deadline.after(deadline)
     with rows_to_score(data, cells) as file:
         predictions = model.predict(file, PredictOptions(keep or (), cutoff, reasons, read or (), _tell, end))
@@ -302,20 +319,8 @@ def export(
         ),
     ] = False,
     *,
-    unfinished: Annotated[
-        bool,
-        typer.Option(
-            "--unfinished",
-            help="If the job has failed or was stopped, write its last average. Also takes a script's result "
-            "that p2pfl finds unusable.",
-        ),
-    ] = False,
-    best: Annotated[
-        bool,
-        typer.Option(
-            "--best", help="Write the best model: by training.monitor, or else by this member's held-out loss."
-        ),
-    ] = False,
+    unfinished: Unfinished = False,
+    best: Best = False,
     own_statistics: Annotated[
         bool | None,
         typer.Option(

@@ -458,7 +458,6 @@ def _show(context: typer.Context, result: "Result", folder: Path, settings: "Tri
     files = [MODEL_FILE, PLOT_FILE] if result.metrics or result.gossip else [MODEL_FILE]
     _show_facts(
         {
-            "progress": [result.stagnation()],
             "advice": _advice_lines(context, result),
             **{label: lines for label, lines in result.notes.items() if label not in _STANDING_NOTES},
             "results": [", ".join(str(folder / name) for name in files)],

@@ -13,7 +13,7 @@ import typer
 
 from p2pfl.commands.common import MemberFolder, RunFolder, emit, say
 from p2pfl.commands.job_models import ChosenJob, chosen_job
-from p2pfl.commands.results import ChosenMember, Finetuned, with_warning
+from p2pfl.commands.results import Best, ChosenMember, Finetuned, Unfinished, with_warning
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 
@@ -46,6 +46,8 @@ def score(
     max_rows: Annotated[int, typer.Option(min=1, max=100_000, help="The most applicants in one request.")] = 1000,
     rate: Annotated[int, typer.Option(min=1, max=10**9, help="The most applicants in a second.")] = 1000,
     finetuned: Finetuned = False,
+    unfinished: Unfinished = False,
+    best: Best = False,
 ) -> None:
     """Answer HTTP requests with the scores of a table's model, for one applicant or a batch, until it is stopped.
 
@@ -53,14 +55,15 @@ def score(
     """
     import trio
 
-    from p2pfl.models.opening import open_model
+    from p2pfl.models.opening import open_for_use
     from p2pfl.web.scoring import server
     from p2pfl.web.scoring.limits import Limits
     from p2pfl.web.scoring.row_model import row_model_of
     from p2pfl.web.scoring.service import Service
     from p2pfl.web.scoring.token import TOKEN_FILE, token_in
 
-    model = row_model_of(with_warning(open_model(run, chosen_job(run, job), member, finetuned=finetuned)), cutoff)
+    opened = open_for_use(run, chosen_job(run, job), member, finetuned=finetuned, unfinished=unfinished, best=best)
+    model = row_model_of(with_warning(opened), cutoff)
     endpoint = server.Endpoint(host, port, certificate, key, plain_http)
     with endpoint.listen() as listener:
         folder = run if run.is_dir() else run.parent

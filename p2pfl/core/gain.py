@@ -33,6 +33,10 @@ _EXAMPLE_WEIGHTS = {
 _TAILS = 1.5
 """Widens the standard error of a loss, of which a few examples make up much."""
 _RATES = frozenset(("error", "err", "wer", "cer", "brier", "ece"))
+_ERRORS = frozenset(("error", "err", "wer", "cer", "mse", "rmse", "mae", "mape"))
+"""Scores that are best when low."""
+_ONE_SIDED = frozenset(("precision", "recall", "sensitivity", "specificity", "ece", "class"))
+"""An untrained model can be perfect by these, as when it calls every example positive."""
 _NO_RATES = frozenset(("loss", "squared", "absolute", "reward", "psnr", "r2"))
 _MOST_SPREAD = 4
 """The largest standard deviation of the examples' losses, over their mean."""
@@ -90,9 +94,21 @@ class Gain:
 
 
 def modes_of(names: Collection[str], monitor: str | None = None, mode: Mode | None = None) -> dict[str, Mode]:
-    """Return the directions that are known, the main metric's first: the monitored one, or else a score, or a loss."""
-    modes = {name: known for name in names if (known := mode if name == monitor else usual_mode(name))}
-    return dict(sorted(modes.items(), key=lambda each: (each[0] != monitor, each[1] == "min")))
+    """Return the directions of the metrics that may decide: the monitored one first, then scores, and then losses."""
+    modes = {name: known for name in names if (known := mode if name == monitor else _deciding_mode(name))}
+
+    def rank(name: str) -> tuple[bool, ...]:
+        is_loss = modes[name] == "min" and not words_of(name) & _ERRORS
+        return name != monitor, modes[name] == "min", is_loss, name != "loss" or not is_loss
+
+    return {name: modes[name] for name in sorted(modes, key=rank)}
+
+
+def _deciding_mode(name: str) -> Mode | None:
+    words = words_of(name)
+    mode = usual_mode(name)
+    is_one_sided = words & _ONE_SIDED and not words & {"average", "macro", "mean"}
+    return None if is_one_sided or (mode == "min" and "norm" in words) else mode
 
 
 def gain_of(
@@ -103,7 +119,7 @@ def gain_of(
     initial: Mapping[str, float] | None = None,
     comparisons: int = 1,
 ) -> Gain | None:
-    """Return the gain in the main metric, unless another score clearly loses; None if no metric can be judged.
+    """Return the gain in the main metric, which is the first that both models have; None if there is none.
 
     Args:
         before: the baseline's metrics, with `examples` if that is known.
@@ -121,21 +137,16 @@ def gain_of(
         return None
     counts = [int(each[EXAMPLES]) for each in (before, after) if 1 <= each.get(EXAMPLES, 0) < math.inf]
     examples = min(counts, default=None)
-
-    def gain(name: str, among: int) -> Gain:
-        start = (initial or {}).get(name, math.nan)
-        full = _full_value(name, modes[name], before[name], after[name])
-        errors = _in_errors(name, before[name], after[name], start, examples or ASSUMED_EXAMPLES, full)
-        if not math.isfinite(before[name] + after[name]):  # One of the two models has diverged.
-            errors = math.inf if math.isfinite(after[name]) else -math.inf
-        elif modes[name] == "min":
-            errors = -errors
-        needed = NormalDist().inv_cdf(1 - FALSE_ALARMS / (2 * among))
-        return Gain(name, modes[name], before[name], after[name], examples, full, errors, needed)
-
-    main = gain(names[0], comparisons)
-    scores = [gain(name, comparisons * len(names)) for name in names[1:] if modes[name] == "max"]
-    return next((each for each in (main, *scores) if each.outcome == "loses"), main)
+    name = names[0]
+    full = _full_value(name, modes[name], before[name], after[name])
+    start = (initial or {}).get(name, math.nan)
+    errors = _in_errors(name, before[name], after[name], start, examples or ASSUMED_EXAMPLES, full)
+    if not math.isfinite(before[name] + after[name]):  # One of the two models has diverged.
+        errors = math.inf if math.isfinite(after[name]) else -math.inf
+    elif modes[name] == "min":
+        errors = -errors
+    needed = NormalDist().inv_cdf(1 - FALSE_ALARMS / (2 * comparisons))
+    return Gain(name, modes[name], before[name], after[name], examples, full, errors, needed)
 
 
 def _full_value(name: str, mode: Mode, before: float, after: float) -> float | None:

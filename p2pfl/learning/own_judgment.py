@@ -13,13 +13,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from p2pfl.core.judgment import LOST_SHARE
 from p2pfl.learning.evaluation import are_classes, forward
 from p2pfl.learning.task import Examples, Task
 from p2pfl.learning.trainers.validation_curve import FEWEST_BLOCKS, FITTED, PLAIN, TIE, ValidationCurve
 
-LOST_SHARE = 0.5
-"""A model counts as worse only if it lacks this share of what the other has learned. Honest averages on unequal data
-differ by more than chance, but not by so much."""
 SMALL_GAP, LARGE_GAP = 0.03, 0.2
 """Two thresholds for the difference between two models' losses, as shares of the blank model's loss."""
 STRICT_ERRORS, LENIENT_ERRORS = 2.5, 1.5
@@ -44,46 +42,28 @@ class Losses(NamedTuple):
         """The mean fitted loss."""
         return float(self.model[FITTED].mean())
 
-    def are_clearly_above(self, other: Losses, *, counts_bias: bool) -> bool:
-        """Return whether this model is clearly worse than another; False if the two have different blocks.
-
-        It is worse in each of these cases:
-
-        1. Its fitted loss is higher by a large gap.
-        2. Its fitted loss is higher by a small gap, and there are enough blocks to prove that.
-        3. Its plain loss has doubled, and has risen by more than the blank model's loss. That catches a false bias,
-           with which a classifier always predicts one class.
-
-        Args:
-            other: the losses of the other model.
-            counts_bias: whether case 3 applies. Pass False if the other model has an unfair advantage, such as a bias
-                that was trained on this member's data alone.
-        """
-        if self.model.shape != other.model.shape:
-            return False
-        gaps = self.model - other.model
+    def are_clearly_above(self, other: Losses) -> bool:
+        """Return whether the fitted loss is clearly higher, and lacks `LOST_SHARE` of what the other has learned."""
+        gaps = self.model[FITTED] - other.model[FITTED]
         blank_loss = abs(float(other.blank[PLAIN].mean()))
-        learned = float(other.blank[FITTED].mean()) - other.mean
+        lost = LOST_SHARE * (float(other.blank[FITTED].mean()) - other.mean)
+        # A doubled plain loss is evidence too, so then the lenient test is enough.
+        errors = LENIENT_ERRORS if self._has_doubled(other, self.model[PLAIN] - other.model[PLAIN]) else STRICT_ERRORS
+        has_large_gap = _exceeds(gaps, max(lost, LARGE_GAP * blank_loss), LENIENT_ERRORS)
+        return has_large_gap or _exceeds(gaps, max(lost, SMALL_GAP * blank_loss), errors)
 
-        def has_fitted_gap(share_of_blank: float, standard_errors: float) -> bool:
-            margin = max(LOST_SHARE * learned, share_of_blank * blank_loss)
-            return _exceeds(gaps[FITTED], margin, standard_errors)
+    def have_false_bias(self, other: Losses) -> bool:
+        """Return whether its bias alone has doubled the loss, as when a classifier always predicts one class."""
+        gaps = self.model - other.model
+        return self._has_doubled(other, gaps[PLAIN] - gaps[FITTED].clamp(min=0))
 
-        if has_fitted_gap(LARGE_GAP, LENIENT_ERRORS):  # case 1
-            return True
-        if len(gaps[FITTED]) < FEWEST_BLOCKS:  # The standard error is too uncertain for the other two cases.
-            return False
-        doubling_margin = max(float(other.model[PLAIN].mean()), blank_loss)
-        is_plain_doubled = _exceeds(gaps[PLAIN], doubling_margin, STRICT_ERRORS)
-        if is_plain_doubled and counts_bias:  # case 3
-            return True
-        # Case 2. A doubled plain loss is evidence even without `counts_bias`, so then the lenient test is enough.
-        return has_fitted_gap(SMALL_GAP, LENIENT_ERRORS if is_plain_doubled else STRICT_ERRORS)
+    def _has_doubled(self, other: Losses, gaps: Tensor) -> bool:
+        return _exceeds(
+            gaps, max(float(other.model[PLAIN].mean()), abs(float(other.blank[PLAIN].mean()))), STRICT_ERRORS
+        )
 
     def are_as_low_as(self, other: Losses) -> bool:
-        """Return whether this model is at least as good as another; True if the two have different blocks."""
-        if self.model.shape != other.model.shape:
-            return True
+        """Return whether this model is at least as good as another."""
         # The tolerance is relative to the plain loss, because with only one class all fitted losses are nearly 0.
         tolerance = TIE * abs(float(other.blank[PLAIN].mean()))
         return self.mean <= other.mean + tolerance
@@ -91,12 +71,12 @@ class Losses(NamedTuple):
 
 def _exceeds(gaps: Tensor, margin: float, standard_errors: float) -> bool:
     """Return whether the mean of the gaps is above a margin, and above so many standard errors."""
-    error = float(gaps.std()) / math.sqrt(len(gaps)) if len(gaps) > 1 else 0.0
+    error = float(gaps.std()) / math.sqrt(len(gaps))
     return float(gaps.mean()) > max(margin, standard_errors * error)
 
 
 def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses | None:
-    """Return a classifier's or a regression's losses; None for other tasks, which use `losses_of_mean`."""
+    """Return a classifier's or a regression's losses; None for other tasks."""
     targets = examples.targets
     if not isinstance(targets, Tensor) or len(targets) < 2 * FEWEST_BLOCKS or targets.numel() > MAX_TARGETS:
         return None
@@ -110,14 +90,3 @@ def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses |
         return Losses(curve.measure(outputs), curve.measure(blank))
     except Exception:  # noqa: BLE001 - a task's outputs and loss may have any form; its own evaluation reports faults
         return None
-
-
-def losses_of_mean(loss: float, earlier: Losses | None) -> Losses:
-    """Return the losses of a task that gives only one mean loss, which serves as a single block of both kinds.
-
-    No blank model can be measured for such a task, so the first model that was judged takes its place. Its loss is
-    handed on through `earlier`, the losses of any model that was judged before; None if this model is the first.
-    """
-    finite_loss = loss if math.isfinite(loss) else torch.finfo(torch.float32).max
-    losses = torch.full((2, 1), finite_loss, dtype=torch.float64)
-    return Losses(losses, blank=losses if earlier is None else earlier.blank)

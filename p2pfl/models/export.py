@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.survey import VALUES_FILE, lists_content
 from p2pfl.core.text import counted, printable, quoted
-from p2pfl.models.opening import open_model, script_run, verify_usable, warning_about, was_stopped
+from p2pfl.models.opening import ONLY_FINAL, open_model, script_run, verify_usable, warning_about, was_stopped
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
@@ -50,8 +50,8 @@ def export(
         path: the file, whose ending chooses the format; or a folder for `from_pretrained`.
         passport: also write a signed provenance record beside it.
         finetuned: take this member's personalized or fine-tuned model.
-        unfinished: take the last average of a job that has failed, or a result that p2pfl finds unusable.
-        best: take the best model, by `training.monitor` or else by this member's held-out loss.
+        unfinished: take the last average of a job that has failed, or a result that is rejected.
+        best: take the best model: by `training.monitor`, or else, and if the result is rejected, on this member's data.
         own_statistics: True for this member's own running statistics of batch norm, False for the averaged ones.
             It is needed if the member's script has taken its own.
 
@@ -100,10 +100,10 @@ def _write_model(
     run: Path, job: JobHandle | None, path: Path, choice: Choice, warn: Callable[[str], None]
 ) -> list[str]:
     if choice.finetuned and (choice.unfinished or choice.best):
-        raise InvalidConfig("--finetuned is for a final model; remove it, or --unfinished and --best")
+        raise InvalidConfig(ONLY_FINAL)
     if job is None and not (choice.unfinished or choice.finetuned or choice.best):
         choice = replace(choice, unfinished=was_stopped(run, choice.member))
-    if not choice.unfinished:
+    if not (choice.unfinished or choice.finetuned or choice.best):
         verify_usable(run, job, choice.member)
     is_as_stored = not (choice.finetuned or choice.best or choice.own_statistics)
     is_one_file = path.suffix.lower() not in ("", ".onnx") and not path.is_dir()

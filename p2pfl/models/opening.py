@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from p2pfl.report.run_folder import Run
     from p2pfl.report.trained_model import TrainedModel
 
+ONLY_FINAL = "--finetuned is for a final model; remove it, or --unfinished and --best"
+
 
 def open_model(
     run: Path,
@@ -91,7 +93,7 @@ def was_stopped(run: Path, member: str | None) -> bool:
 
 
 def verify_usable(run: Path, job: "JobHandle | None", member: str | None) -> None:
-    """Raise `InvalidConfig` if this is a script's training whose model must not be deployed."""
+    """Raise `InvalidConfig` if this is a training whose result must not be deployed."""
     if _family(run, job) is not Family.TRAINING:
         return
     from p2pfl.node.jobs.training.result_fault import result_fault
@@ -100,7 +102,18 @@ def verify_usable(run: Path, job: "JobHandle | None", member: str | None) -> Non
 
     opened = open_run(training_folder(run, job))
     if fault := result_fault(choose_peer(opened, member).home.run_path, opened.charter):
-        raise InvalidConfig(f"{fault.text}; to write this model all the same, add --unfinished")
+        raise InvalidConfig(f"{fault.text}; to use the result all the same, add --unfinished")
+
+
+def open_for_use(
+    run: Path, job: "JobHandle | None", member: str | None, *, finetuned: bool, unfinished: bool, best: bool
+) -> "Model":
+    """Do `open_model` for predictions, which refuses a rejected result unless an option names the model."""
+    if finetuned and (unfinished or best):
+        raise InvalidConfig(ONLY_FINAL)
+    if not (finetuned or unfinished or best):
+        verify_usable(run, job, member)
+    return open_model(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
 
 
 def script_run(run: Path, job: "JobHandle | None", *, unfinished: bool) -> "Run | None":

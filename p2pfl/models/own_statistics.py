@@ -7,7 +7,6 @@ from p2pfl.node.disk.own_statistics import (
     OWN_STATISTICS_OF,
     OwnStatisticsFiles,
     is_judged_with_own,
-    misjudged_average,
     warning_about_plain_model,
 )
 from p2pfl.report.trained_model import MemberModel, TrainedModel
@@ -22,10 +21,6 @@ WHICH = (
     "the script of {member} has validated and saved this model with that site's own statistics of batch norm; add "
     "--own-statistics to deploy it there, or --averaged-statistics for the global model, as for --start"
 )
-NOT_JUDGED = (
-    "this is the last average, which this member's held-out data has rejected with the averaged statistics; validate "
-    "it with its own, since a member may also have cheated; --best takes the earlier model"
-)
 
 
 def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel:
@@ -34,8 +29,6 @@ def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel
     Raises:
         InvalidConfig: the job has DP, or its script has kept no statistics.
     """
-    from safetensors.torch import load_file  # noqa: PLC0415 - loads torch
-
     from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of  # noqa: PLC0415 - loads torch
 
     charter = trained.run.charter
@@ -44,10 +37,6 @@ def with_own_statistics(trained: TrainedModel, *, is_last: bool) -> TrainedModel
     run = trained.peer.home.run_path
     origin = dict(trained.origin)
     tensors = trained.model.state_dict(keep_vars=True)
-    if is_last and "best_rounds" in origin and (average := misjudged_average(run, charter.training)) is not None:
-        for name, values in load_file(average).items():
-            tensors[name].data = values
-        origin |= {"best_rounds": origin["rounds"], "warning": NOT_JUDGED}
     files = OwnStatisticsFiles(run, charter.training)
     is_newest = is_last and "best_rounds" not in origin
     own = files.of_model({name: raw_of(tensor) for name, tensor in tensors.items()}, is_last=is_newest)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from safetensors.numpy import load_file
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.gain import modes_of
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import counted, printable
 from p2pfl.gossip.consortium.results import ReportedModels
@@ -22,9 +23,10 @@ from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF
 from p2pfl.node.disk.person_file import task_settings
-from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.jobs.training.ending import REJECTED
 from p2pfl.node.jobs.training.participation import Figures
 from p2pfl.node.jobs.training.round_log import Facts, read_log
 from p2pfl.node.jobs.training.unfinished import may_have_average, write_unfinished
@@ -196,12 +198,12 @@ def has_finetuned_network(trained: TrainedModel) -> bool:
 
 def _why_no_best(peer: PeerRun, path: Path) -> str:
     names = sorted({name for metrics in peer.evaluations().values() for name in metrics})
-    if "loss" in names or path.exists():
+    if modes_of(names) or path.exists():
         return f"{path}: is missing or damaged"
     lack = f"evaluate returned only {printable(', '.join(names))}" if names else "nothing was evaluated"
     return (
-        f'--best needs a held-out metric called "loss", and {lack}; in the next training, let evaluate= of p2pfl.join '
-        'return {"loss": ...}'
+        f"--best needs a held-out score or loss, and {lack}; in the next training, let evaluate= of p2pfl.join "
+        'return {"accuracy": ...} or {"loss": ...}'
     )
 
 
@@ -211,9 +213,13 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     from p2pfl.learning.vector import assign, flatten
     from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
 
-    path = trained.peer.home.run_path / BEST_FILE
-    about = metadata_in(path)
+    run = trained.peer.home.run_path
+    path = run / BEST_FILE
     monitor = trained.run.charter.training.monitor
+    if (run / OWN_BEST_FILE).exists() and monitor and REJECTED in trained.origin.get("warning", ""):
+        path = run / OWN_BEST_FILE  # The best over all members is the rejected result itself.
+        monitor = None
+    about = metadata_in(path)
     if not about and monitor is not None:
         raise InvalidConfig(f"{path}: is missing, as when no evaluation of {monitor} completed; export without --best")
     if not about:

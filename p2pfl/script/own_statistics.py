@@ -9,16 +9,13 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import Gain, gain_of, modes_of
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import printable
-from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
-from p2pfl.node.disk.own_statistics import misjudged_average
-from p2pfl.node.disk.run_files import PEERS_FOLDER
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
 from p2pfl.script.links.link import KeepsStatistics, Link, Load
 from p2pfl.script.links.tensor_keys import is_personal
@@ -220,9 +217,6 @@ class OwnStatistics:
         if role is None or role.mode != "federated" or self._layers is None or self._has_told_trial:
             return
         self._has_told_trial = True
-        if (average := misjudged_average(Path(role.trial, PEERS_FOLDER, role.peer), self._training)) is not None:
-            load(read_raw_tensors(average))
-            self._note_loaded(rounds=None)
         self._layers.show_own()
         metrics = evaluation.evaluate(Evaluate(), stage=None).metrics if evaluation.is_on else {}
         role.tell("own_statistics", metrics=metrics, is_deployed=self.is_wanted)

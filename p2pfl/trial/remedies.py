@@ -8,7 +8,7 @@ from statistics import fmean
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.gain import Gain, gain_of
+from p2pfl.core.gain import Gain, gain_of, modes_of
 from p2pfl.core.metrics import less_is_better
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.terms import TrainingTerms
@@ -40,6 +40,10 @@ SAFE_STEPS = 20
 """From so many steps in a round, an outer momentum is advised."""
 NEARLY_ALL = 0.9
 """The share of embeddings in the trained parameters. A guess."""
+OTHER_LABELS = (
+    "First check that the labels mean the same at all sites. If each numbers its own classes or mask values, number "
+    "them by p2pfl.union."
+)
 
 
 @dataclass(frozen=True)
@@ -111,7 +115,7 @@ def _own_statistics(rows: Comparison, metric: str, peers: Sequence[Record]) -> I
 def _on_sites(
     charter: Charter, rows: Comparison, sites: Mapping[str, Comparison], peers: Sequence[Record]
 ) -> list[Advice]:
-    """Return remedies for the sites that do better alone, by the likely cause: inputs, batch norm, weights, rounds."""
+    """Return remedies for the sites that do better alone, by the likely cause: inputs, labels, batch norm, weights."""
     records = dict(zip(sites, peers, strict=True))
     gains = site_gains(charter, sites)
     behind = sorted((site for site in gains if _is_behind(gains[site])), key=lambda site: gains[site].size)
@@ -142,7 +146,9 @@ def _on_sites(
     remedies = [*_other_norm(peers), *remedies[:2], *_fedavg(charter, rows, peers)] or [
         Advice("The trial finds no cause. Check that the sites' labels mean the same, or try personal layers.")
     ]
-    return [*advice, Advice(_names_behind(behind)), *remedies]
+    has_collapsed = gains[behind[0]].size < -LARGE_GAP
+    finding = f"{_names_behind(behind)}\n{OTHER_LABELS}" if has_collapsed else _names_behind(behind)
+    return [*advice, Advice(finding), *remedies]
 
 
 def helped_by_own_statistics(
@@ -202,8 +208,7 @@ def _gain(metric: str, before: float, after: float) -> float:
 
 def _main_metric(rows: Comparison, row: str) -> str:
     """Return the metric to judge by, if any. A loss counts only if there is no score such as accuracy."""
-    judged = (name for name in rows.metrics if rows.best(row, name) is not None)
-    return min(judged, key=less_is_better, default="")
+    return next((name for name in modes_of(rows.metrics) if rows.best(row, name) is not None), "")
 
 
 def _scale(metric: str, curve: Mapping[int, float], reached: float) -> float:

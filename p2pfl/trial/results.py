@@ -3,17 +3,15 @@
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pfl.core.algorithm_traits import Traits
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.gain import Gain
-from p2pfl.core.metrics import less_is_better
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.mistakes_file import Mistake
-from p2pfl.node.jobs.training.improvement import LEAST_GAIN
 from p2pfl.script.comparison import Comparison, Curve, local_only, monitor_doubts
 from p2pfl.script.federated_metrics import own_metrics_in
 from p2pfl.trial.copies import Record
@@ -57,8 +55,7 @@ class Result(Comparison):
         shared: in the row `federated`, the metrics over the examples of all peers; None if they share none.
         best_round: after how many rounds the global model was best by `training.monitor`.
         mistakes: the records behind those `warnings` that are about the script.
-        fault: see `common_fault`.
-        failing_sites: with `--sites`, those at which a real job's script would end with an error.
+        fault: see `first_fault`.
         advice: on a large gap to the baseline.
         gains: with `--sites`, what each site gains over training alone, if that can be judged.
         own_statistics: the same with its own statistics of batch norm, for the sites that should keep these.
@@ -75,7 +72,6 @@ class Result(Comparison):
     best_round: int | None = None
     mistakes: Sequence[Mistake] = ()
     fault: Mistake | None = None
-    failing_sites: Sequence[str] = ()
     advice: Sequence[Advice] = ()
     gains: Mapping[str, Gain] = field(default_factory=dict)
     own_statistics: Mapping[str, Gain] = field(default_factory=dict)
@@ -96,23 +92,10 @@ class Result(Comparison):
     @property
     def objection(self) -> str:
         """Why this trial should not become a job; empty if it may."""
-        if self.failing_sites:
-            return f"the script would fail at {', '.join(self.failing_sites)}, where the result is unusable"
+        if self.fault is not None:
+            return self.fault.problem
         losing = [site for site, gain in self.gains.items() if gain.outcome == "loses"]
         return f"training alone is clearly better at {', '.join(losing)}" if losing else ""
-
-    def stagnation(self) -> str:
-        """Say so if no metric of the federated model has improved. Peers say that themselves, but only of `loss`."""
-        initial = self.curves["federated"].get(0, {})
-        judged = [name for name in initial if self.best("federated", name) is not None]
-        if not judged or "loss" in initial:
-            return ""
-        for name in judged:
-            change = self.last("federated", name) - initial[name]
-            gain = -change if less_is_better(name) else change
-            if gain > LEAST_GAIN * abs(initial[name]):
-                return ""
-        return f"The model is little or no better than the initial one, with {judged[0]} {initial[judged[0]]:.4g}."
 
 
 def mean_curve(records: Sequence[Record]) -> Curve:
@@ -197,10 +180,15 @@ def mistakes_of(record: Record) -> list[Mistake]:
     return [*scrambled[:1], *(each for each in record.mistakes if each.outcome != "stopped")]
 
 
-def common_fault(records: Sequence[Record]) -> Mistake | None:
-    """Return why no peer can use the result. If only some cannot, their warnings are the trial's answer."""
-    faults = [next((each for each in record.mistakes if each.outcome == "stopped"), None) for record in records]
-    return faults[0] if all(faults) else None
+def first_fault(records: Mapping[str, Record]) -> Mistake | None:
+    """Return why a peer's script would fail at the end of a real job, with the names of all where it would."""
+    stops = ((name, each) for name, record in records.items() for each in record.mistakes if each.outcome == "stopped")
+    faults = dict(stops)
+    if not faults:
+        return None
+    first, fault = next(iter(faults.items()))
+    where = f"the script would fail at {', '.join(faults)}" + (f"; at {first}" if len(faults) > 1 else "")
+    return replace(fault, problem=f"{where}: {fault.problem}")
 
 
 def each_once(of_peers: Mapping[str, Sequence[str]]) -> list[str]:

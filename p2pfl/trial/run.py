@@ -64,11 +64,11 @@ from p2pfl.trial.results import (
     NOT_COMPARABLE,
     Result,
     clip_margin,
-    common_fault,
     doubts,
     each_once,
     federated_curve,
     finishers,
+    first_fault,
     is_clipping_safe,
     kept_metrics,
     length_notes,
@@ -634,8 +634,7 @@ class Trial:
             workload=workload_of(
                 read_terms(self._folder / CHARTER_FILE), dict(zip(runs, records, strict=True)), self._settings.labels
             ),
-            fault=common_fault(records),
-            failing_sites=[site for index, site in enumerate(self._settings.sites) if common_fault([records[index]])],
+            fault=first_fault(dict(zip(runs, records, strict=True))),
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
             sites={
                 site: site_rows(self._records("local-only")[index], runs[site], charter.training)
@@ -683,7 +682,7 @@ class Trial:
         shared = shared_metrics_in(run, load_charter(self._folder / CHARTER_FILE))
         best_round = best_round_in(run, training)
         kept: dict[str, dict[str, float]] = {}
-        if training.monitor is not None:
+        if training.chosen_by is not None:
             kept = {mode: kept_metrics(self._records(mode)) for mode in BASELINES if self._records(mode)}
         if shared is None or best_round is None:
             return replace(result, shared=shared, kept=kept)

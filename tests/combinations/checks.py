@@ -296,12 +296,9 @@ def warnings_are_right(outcome):
             warnings = {warning for warning in warnings if "this restart has reset loss," not in warning}
         if name == UNLUCKY and _pays_twice(outcome.row):
             warnings = {warning for warning in warnings if "after a restart count twice" not in warning}
-        # A graph is evaluated only near its end, when `gap` has long been rising.
-        if metrics_of(outcome.exports[name], site_of(name))["gap"] > metrics_of(START, site_of(name))["gap"]:
-            warnings = {
-                each for each in warnings if "worse than the initial one; this member's held-out gap" not in each
-            }
-        if "last" not in outcome.row:  # The made-up metric `gap` does differ that much between sites.
+        if "last" not in outcome.row:  # A site's own `gap` is often best in another round than that of all.
+            warnings = {each for each in warnings if not re.search("rejects this model|the result has gap", each)}
+            # That made-up metric does differ that much between sites.
             warnings = {warning for warning in warnings if "is far behind; its gap is" not in warning}
         files = {} if name in outcome.careful else outcome.files(name)
         wrong = [file for file, model in files.items() if not outcome.is_global(model)]

@@ -23,7 +23,7 @@ def judged(before, after, examples=None, **how):
         ("accuracy", 80, 90, 300, "gains"),
         ("accuracy", 0.9, 1, 10, "unclear"),
         ("accuracy", 0.9, 0.905, 10**7, "unclear"),
-        ("recall", 0.8, 0.9, 300, "unclear"),
+        ("f1", 0.8, 0.9, 300, "unclear"),
         ("error", 0.04, 0, 100, "unclear"),
         ("mse", 40, 20, 200, "gains"),
         ("loss", -3, -2, 500, "loses"),
@@ -43,8 +43,8 @@ def test_the_line_has_both_figures_and_the_examples():
     assert text == "loses: dice 0.03000 against 0.7800 alone (-75.0 points), on 16 examples"
 
 
-def test_a_score_that_collapses_is_named_although_the_main_one_holds():
-    assert judged({"acc": 0.95, "recall": 0.9}, {"acc": 0.95, "recall": 0.1}, 400).metric == "recall"
+def test_another_score_has_no_veto():
+    assert judged({"acc": 0.95, "f1": 0.9}, {"acc": 0.95, "f1": 0.1}, 400).metric == "acc"
 
 
 @pytest.mark.parametrize("other", ["dice_std", "acc_stderr", "best_f1_threshold", "dice_ce"])

@@ -20,7 +20,6 @@ from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
 from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 from p2pfl.node.jobs.training import run
-from p2pfl.node.jobs.training.best_average import Chosen
 from p2pfl.node.jobs.training.member_data import member_weight
 from p2pfl.node.jobs.training.script.account import ScriptAccount
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
@@ -379,17 +378,13 @@ def test_class_weights_move_the_sum_by_one_clip_at_most(peer):
     assert 0.1 < np.linalg.norm(moved / CLIP_UNITS) < 1.0001
 
 
-@pytest.mark.parametrize(("topology", "agreed"), [("ring", True), ("groups", False)])
-def test_the_ledger_of_a_graph_does_not_show_what_held_out_rows_have_chosen(peer, monkeypatch, topology, agreed):
-    charter = read_terms(peer.home().charter_path).charter
+def test_the_ledger_does_not_show_what_held_out_rows_have_rejected(peer, monkeypatch):
     ending = Mock(shared=None, finished=PeerFinished("done", ROUNDS, agreed=True, reason=""))
     ending.peer.home.run_path = peer.folder
-    averaging = charter.averaging.model_copy(update={"topology": topology})
-    ending.peer.federation.charter = charter.model_copy(update={"averaging": averaging})
-    ending._choose_model.return_value = Chosen(np.zeros(1), earlier=1, warnings=())
+    ending._judge.return_value = ("rejected",)
     monkeypatch.setattr(run, "save_average", Mock())
     run._Run._end(ending, is_training=False)
-    assert ending.recorder.record.call_args.args[0].agreed == agreed
+    assert ending.recorder.record.call_args.args[0].agreed
 
 
 def test_a_check_alone_makes_the_job_s_steps_and_spends_nothing(member, tmp_path, monkeypatch):

@@ -24,8 +24,6 @@ from p2pfl.script.links import peer_link
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.role import SERIES_OUTPUT
 from p2pfl.script.stops import ScriptStopped, stop
-from p2pfl.trial.copies import Record
-from p2pfl.trial.results import common_fault
 from tests.script import stand_in
 from tests.script.small_loop import INPUTS, network, own_folder, peer_of, train, with_optimizer  # noqa: F401
 
@@ -330,9 +328,3 @@ def test_each_kind_that_stops_has_a_row_in_the_reference():
     ]
     listed = {kind for row in rows for kind in re.findall("`(.*?)`", row.split("|")[1])}
     assert listed == stop_kinds.ALLOWABLE | stop_kinds.OF_PRIVACY
-
-
-def test_a_trial_fails_only_if_no_peer_can_use_its_result():
-    failed = Record(mistakes=[fault := Mistake("untrained-result", "it is untrained", "", outcome="stopped")])
-    assert common_fault([failed, failed]) == fault
-    assert common_fault([failed, Record()]) is None

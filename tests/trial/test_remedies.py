@@ -107,12 +107,18 @@ def on_sites(sites, sizes=(9, 9), **record):
 )
 def test_any_site_that_does_better_alone_is_named_and_weights_help_only_a_large_one(sizes, before, expected):
     first, *remedies = on_sites(two_sites(before=before), sizes)
-    assert first.text.endswith("alone at north.")
+    assert "alone at north." in first.text
     assert [each.options for each in remedies] == expected
 
 
 def test_sites_that_keep_up_get_no_advice():
     assert on_sites(two_sites(last=0.89), (90, 9), averages_batch_norm=True) == []
+
+
+def test_the_labels_of_a_site_that_collapses_are_named_before_batch_norm():
+    finding, norm, *_ = on_sites(two_sites(), (90, 9), averages_batch_norm=True)
+    assert "p2pfl.union" in finding.text
+    assert "Batch norm" in norm.text
 
 
 def test_advice_for_a_site_follows_the_likely_cause():

@@ -9,12 +9,14 @@ from p2pfl.commands import run
 from p2pfl.core.gain import gain_of
 from p2pfl.core.terms.hints import TrialUpdate
 from p2pfl.learning.tensors.raw_torch import raw_of
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.script.hints.first_update import FirstUpdate
 from p2pfl.script.role import EVENTS_FILE, Role
+from p2pfl.script.stops import ScriptStopped
 from p2pfl.trial.copies import Record, Update
 from p2pfl.trial.hints import common_names, longest_update
-from p2pfl.trial.results import Result
+from p2pfl.trial.results import Result, first_fault
 from p2pfl.trial.settings import TrialSettings
 from tests.script.stand_in import StandIn
 
@@ -73,9 +75,9 @@ def test_a_trial_in_which_a_site_clearly_loses_suggests_no_proposal(tmp_path, ca
     assert ("p2pfl propose" in last, "clearly better at north" in last) == (proposes, not proposes)
 
 
-def test_a_trial_whose_script_would_fail_at_a_site_suggests_no_proposal(tmp_path, capsys):
-    result = Result({"federated": {5: {}}}, 1.0, {}, (), failing_sites=["east"])
-    run._show(None, result, tmp_path, TrialSettings("train.py", {"training": {"rounds": 5}}))
-    assert (
-        capsys.readouterr().out.splitlines()[-1].startswith("next: another trial, since the script would fail at east")
-    )
+def test_a_trial_whose_script_would_fail_at_one_site_fails(tmp_path):
+    failed = Record(mistakes=[Mistake("worse-result", "it is worse", "", outcome="stopped")])
+    assert first_fault({"west": Record()}) is None
+    result = Result({"federated": {5: {}}}, 1.0, {}, (), fault=first_fault({"west": Record(), "east": failed}))
+    with pytest.raises(ScriptStopped, match="the script would fail at east: it is worse"):
+        run._show(None, result, tmp_path, TrialSettings("train.py", {"training": {"rounds": 5}}))

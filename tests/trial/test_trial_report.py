@@ -41,12 +41,6 @@ def test_the_result_is_the_last_model_whoever_is_late():
     assert federated_curve(records[:2], rounds=2)[2] == {}, "an earlier model does not stand in for the last"
 
 
-@pytest.mark.parametrize(("metric", "last", "is_told"), [("acc", 0.4, True), ("acc", 0.6, False), ("mse", 0.6, True)])
-def test_no_progress_is_told_also_without_a_loss(metric, last, is_told):
-    result = Result({"federated": {0: {metric: 0.5}, 1: {metric: last}}}, 1, {}, ())
-    assert bool(result.stagnation()) == is_told
-
-
 def test_a_warning_of_some_peers_names_them():
     assert each_once({"a": ["x", "y", "y"], "b": ["x"]}) == ["x", "a: y"]
 

@@ -6,11 +6,10 @@ import numpy as np
 import pytest
 
 from p2pfl import save_model
-from p2pfl.core.gain import gain_of
-from p2pfl.core.trace import Evaluated
+from p2pfl.core.gain import gain_of, modes_of
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
+from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.run_files import MODEL_FILE
-from p2pfl.node.jobs.training.own_result import note_metrics
 from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.peer_link import PeerLink
 from tests.living import BANKS, make_consortium
@@ -48,7 +47,7 @@ def test_the_page_does_not_claim_to_know_which_rows_a_script_has_evaluated(banks
 def test_a_script_ends_with_the_command_until_the_job_has_a_verdict(banks, tmp_path, monkeypatch, capsys):
     job, run = measured_job(banks, tmp_path)
     save_model({"w": np.ones(4, np.float32)}, run / MODEL_FILE)
-    note_metrics(run, job.terms().charter, Evaluated(0, CURVE[0]))
+    note_figures(run, modes=modes_of(CURVE[0]))
     monkeypatch.chdir(banks.folders["bank-a"])
     monkeypatch.setattr(sys, "argv", ["train.py", "--token", "secret"])
 

@@ -132,6 +132,11 @@ class TrainingTerms(Settings):
         return self.patience if self.monitor is None else None
 
     @property
+    def chosen_by(self) -> str | None:
+        """The metric by which all members return to their best average; None if the result is the last one."""
+        return "loss" if self.loss_patience else self.monitor
+
+    @property
     def traits(self) -> Traits:
         """What kind of algorithm this is."""
         if (file := self.algorithm_file) is not None:

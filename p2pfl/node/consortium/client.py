@@ -54,6 +54,7 @@ from p2pfl.node.consortium.retry_command import command_to_go_on
 from p2pfl.node.consortium.series import SeriesRow, place_of, series_of, series_rows, unanswered
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.disk.model_comparison import Comparison
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
@@ -67,6 +68,7 @@ from p2pfl.node.jobs.kind import Checked, Family, Job, Kind, OwnJob, Summary, fa
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.ending import model_warning
 from p2pfl.node.jobs.training.participation import Figures, Participation, participation_in
+from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.unfinished import write_unfinished
 from p2pfl.node.monitoring.round_lines import RoundLines
 from p2pfl.node.monitoring.shared_metrics import means_of, shared_json
@@ -604,12 +606,15 @@ class JobHandle:
         """Return the result of a job that is done: a global model, an answer or a survey's lists; see `finished`.
 
         With `unfinished`, a training job that failed or that you left gives its last average, and warns of its round.
+        A result that this member's data rejects raises `InvalidConfig` without `unfinished`.
         It also warns of what is wrong with this member's table, and of what `participation` warns of; and if the
         `comparison` finds the model clearly worse than the local-only one, or is due and has not been made.
         """
         failed = self.unfinished() if unfinished else None
         if failed is None:
             finished = self.finished()
+            if not unfinished and (fault := self._fault_of(finished)):
+                raise InvalidConfig(f"job {self.id[:SHORT]}: {fault.text}; result(unfinished=True) gives the result")
             result = self.implementation.result(finished)
             if warning := self.disagreement():
                 warnings.warn(f"job {self.id[:SHORT]}: {warning}", stacklevel=2)
@@ -633,6 +638,10 @@ class JobHandle:
         view = self.view()
         _, job = self._entries()
         return ReportedModels.of(job, view.members) if family_of(view.kind) is Family.TRAINING else ReportedModels()
+
+    def _fault_of(self, finished: OwnJob[Any]) -> Mistake | None:
+        is_training = family_of(self.kind) is Family.TRAINING
+        return result_fault(finished.folder / RUN_FOLDER, finished.charter) if is_training else None
 
     def model_warning(self) -> str:
         """Return the warning about this member's model, and who reports which model if they differ; else empty."""

@@ -32,7 +32,7 @@ _CAUSES = {
     "few-averages": "most rounds had no average",
     "saves-local": "your script has saved local weights in place of a global model",
     "untrained-result": "its result here is the initial model",
-    "worse-result": "your held-out data finds its result worse than the initial model",
+    "worse-result": "your held-out data finds its result much worse than an earlier model",
 }
 """Notifications say these in place of the mistake's own text, which may quote data."""
 

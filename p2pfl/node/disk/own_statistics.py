@@ -24,7 +24,7 @@ from p2pfl.core.errors import InvalidConfig, StoreFailed
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor, from_safetensors, read_raw_tensors, to_safetensors
-from p2pfl.node.disk.run_files import AVERAGE_FILE, BATCH_NORM_FOLDER, BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, BEST_FILE, OWN_BEST_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import link, make_folder, read_bytes, replace_durably
 
@@ -93,9 +93,9 @@ class OwnStatisticsFiles:
         numbers = self._numbers()
         number = max(numbers, default=0) + 1
         self._write(f"{number}.safetensors", {**own.statistics, _SAMPLE: RawTensor.of(_flat(sample, sample))}, about)
-        best = metadata_in(self._run / BEST_FILE).get("rounds")
+        best = {metadata_in(self._run / name).get("rounds") for name in (BEST_FILE, OWN_BEST_FILE)}
         for old in map(self._path, numbers[SPARE_MODELS + self._patience :]):
-            if metadata_in(old).get("rounds") != best:
+            if metadata_in(old).get("rounds") not in best:
                 with suppress(OSError, StoreFailed), (self._folder / _REMOVED).open("a") as removed:
                     removed.write(f"\n{_hash_if_own(_read_pair(old))}")  # A crash may have cut the last line.
                 old.unlink()
@@ -198,17 +198,6 @@ def warning_about_plain_model(run: Path) -> str:
         "this member's figures are for its own statistics of batch norm, but this file has the averaged ones; "
         "to deploy it here, export it with --own-statistics"
     )
-
-
-def misjudged_average(run: Path, training: TrainingTerms) -> Path | None:
-    """Return the file of the last average, if the member has rejected it without trying its own statistics.
-
-    A site with another scanner often does, and then ends with an early model. Personal layers would not fit that file.
-    """
-    is_rejected = "best_rounds" in metadata_in(run / MODEL_FILE)
-    if not is_rejected or (run / BATCH_NORM_FOLDER / _EVALUATED).exists() or training.traits.shares_a_part:
-        return None
-    return run / AVERAGE_FILE if (run / AVERAGE_FILE).exists() else None
 
 
 def verify_start(start: Path) -> None:

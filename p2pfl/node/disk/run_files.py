@@ -19,6 +19,8 @@ SCRIPT_LOCK_FILE = "script.lock"
 """The file in the member's run folder that a script locks, so that no second script trains at the same time."""
 BEST_FILE = "best.vector"
 """In a peer's run folder: the best average on its held-out data, as safetensors. It never leaves the member."""
+OWN_BEST_FILE = "own-best.vector"
+"""The same under `training.monitor`, where `BEST_FILE` has the best average over all members."""
 BATCH_NORM_FOLDER = "batch-norm"
 """In a peer's run folder: the member's own running statistics; see `own_statistics.py`. They never leave it."""
 HELD_OUT_FILE = "held-out.npz"
@@ -55,3 +57,8 @@ HISTORY_BYTES = 64 << 20
 """Disk space that the model copies of one peer may take; they are drawn as the consensus plot."""
 REFUSED_FILE = "refused-update.txt"
 """Why the peer has refused a script's update in a job of a series. That job then fails."""
+
+
+def own_best_file(monitor: str | None) -> str:
+    """Return the name of the file with the best average on a member's own held-out data."""
+    return BEST_FILE if monitor is None else OWN_BEST_FILE

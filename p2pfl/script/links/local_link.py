@@ -44,8 +44,8 @@ class Kept:
 class LocalLink:
     """Gives a script the initial weights, and asks for so many `rounds`. `Link` describes the methods.
 
-    Totals are the script's own values. With `training.monitor` it ends with its best model, as the federation does:
-    an overfitted last one would flatter the federation.
+    Totals are the script's own values. With `training.monitor` or `training.patience` it ends with its best model, as
+    the federation does: an overfitted last one would flatter the federation.
     """
 
     def __init__(self, terms: Terms, rounds: int) -> None:
@@ -94,7 +94,7 @@ class LocalLink:
                 interval = evaluation_interval(self._terms.charter, self._total_steps)
                 if self._rounds_done % interval and self._rounds_done < self._rounds:
                     return self._next_round()
-                if self._terms.charter.training.monitor is not None:
+                if self._terms.charter.training.chosen_by is not None:
                     self._trained = answer.tensors
             case Evaluated():
                 return self._after_evaluation(answer)
@@ -138,13 +138,13 @@ class LocalLink:
 
     def _keep_if_best(self, evaluation: Evaluated) -> None:
         training = self._terms.charter.training
-        if training.monitor is None:
+        if training.chosen_by is None:
             self._kept = Kept(self._rounds_done, evaluation, {})
             return
-        if training.monitor not in evaluation.metrics and not evaluation.withheld:
+        if training.monitor and training.monitor not in evaluation.metrics and not evaluation.withheld:
             raise InvalidConfig(f"training.monitor: {training.monitor} is no single number; name another metric")
-        value = evaluation.metrics.get(training.monitor, math.nan)
-        cost = value if training.mode == "min" else -value
+        value = evaluation.metrics.get(training.chosen_by, math.nan)
+        cost = -value if training.monitor and training.mode == "max" else value
         if self._rounds_done and cost < self._kept.cost:
             tensors = {name: replace(raw, data=raw.data.copy()) for name, raw in self._trained.items()}
             self._kept = Kept(self._rounds_done, deepcopy(evaluation), tensors, cost)

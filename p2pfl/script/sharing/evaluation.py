@@ -141,8 +141,7 @@ class Evaluation:
     def _evaluated(self, request: Evaluate, stage: str | None) -> Evaluated:
         returned = self._call()
         role = own_role()
-        is_baseline = ALONE in os.environ or (role is not None and role.mode == "local-only")
-        answer = Evaluated(returned.counted if is_baseline else returned.local)  # A verdict needs the count.
+        answer = Evaluated(returned.counted)
         if not self._is_first_rank:
             return answer
         for failure in returned.failures:

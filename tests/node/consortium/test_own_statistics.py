@@ -69,14 +69,9 @@ def test_each_model_gets_the_statistics_of_its_round(banks, tmp_path, export):
     assert "own statistics from round 2" in said
 
 
-def test_an_average_that_was_rejected_without_them_is_exported_with_a_warning(banks, tmp_path, export):
-    run = finished_job(banks, tmp_path, ends_with=1)
+def test_a_stored_job_whose_model_was_replaced_keeps_that_file(banks, tmp_path, export):
+    finished_job(banks, tmp_path, ends_with=1)
     assert export()[0] == [1, 1]
-    assert export("--best", "--own-statistics")[0] == [1, 10]
-    values, said = export("--own-statistics")
-    assert values == [2, 20]
-    assert "warning: this is the last average, which this member's held-out data has rejected" in said
-    note_script(run, evaluates_own=True)
     assert export("--own-statistics")[0] == [1, 10]
 
 

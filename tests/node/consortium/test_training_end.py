@@ -1,13 +1,16 @@
 """The model with which a member ends a training job, if it has fetched the result, or the job continues another."""
 
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 import trio
 
+import p2pfl
 from p2pfl.commands.text.jobs import list_jobs, result_lines
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.consortium.results import ReportedModels
@@ -22,8 +25,9 @@ from p2pfl.node.disk.tracefile import MAX_BYTES, TRACE_FILE, TraceWriter, older_
 from p2pfl.node.jobs.kind import Result
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.contributions.terms import published
-from p2pfl.node.jobs.training.ending import end_trace_of_fetched, model_warning
+from p2pfl.node.jobs.training.ending import REJECTED, end_trace_of_fetched, model_warning
 from p2pfl.node.jobs.training.job import KIND, home_of
+from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.web.outcomes import of_training
 
@@ -55,7 +59,7 @@ def spoiled(banks):
         optimizer.step()
     good, run = flatten(model), peer.home.run_path
     run.mkdir(exist_ok=True)
-    OwnBest(peer).see(29, good, None)
+    OwnBest(peer).see(29, good, peer.trainer.evaluate(good))
     assign(model, good)
     with torch.no_grad():
         model.layers[2].weight.neg_()
@@ -137,12 +141,20 @@ def test_a_member_that_fetches_the_result_keeps_a_trace_above_the_default_limit(
 def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, spoiled, monkeypatch):
     fetch(banks, spoiled, monkeypatch)
     assert spoiled.auc(spoiled.run / AVERAGE_FILE) < 0.4
-    assert spoiled.auc(spoiled.run / MODEL_FILE) > 0.6
-    assert "clearly rejects" in model_warning(spoiled.job.folder / "run")
+    assert spoiled.auc(spoiled.run / MODEL_FILE) == spoiled.auc(spoiled.run / AVERAGE_FILE)
+    assert model_warning(spoiled.run) == REJECTED
+    done, best = banks[AWAY].job(spoiled.job.id), spoiled.run / "exported.safetensors"
+    for use in (done.result, partial(p2pfl.export, done, best)):
+        with pytest.raises(InvalidConfig, match=r"the result has auc .*--best .*unfinished"):
+            use()
+    assert "--best" in of_training(done, spoiled.job).refusal
+    with pytest.warns(UserWarning):
+        p2pfl.export(done, best, best=True)
+    assert spoiled.auc(best) > 0.6
 
     seen = []
     following = banks[AWAY].propose(continues=spoiled.job.id, confirm=lambda _, checked: seen.extend(checked.warnings))
-    assert any(spoiled.job.id[:8] in warning and "clearly rejects" in warning for warning in seen)
+    assert any(spoiled.job.id[:8] in warning and REJECTED in warning for warning in seen)
 
     banks.carry()
     for name in OTHERS:
@@ -156,7 +168,7 @@ def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, sp
     (run / AVERAGE_FILE).write_bytes((spoiled.run / AVERAGE_FILE).read_bytes())
     KIND.fetched(job, Result(spoiled.end.result, 30))
     assert (run / BEST_FILE).exists()
-    assert spoiled.auc(run / MODEL_FILE) > 0.6
+    assert "the earlier jobs" in result_fault(run, job.charter).problem
 
 
 def test_a_member_that_cannot_judge_still_gets_the_result_and_is_told(banks, spoiled, monkeypatch):

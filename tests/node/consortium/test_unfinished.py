@@ -160,8 +160,10 @@ def test_a_killed_training_gives_its_last_and_its_best_average_only_on_request(t
     assert np.array_equal(flatten(KIND.model_in(training.own[0], file)), load_file(stored)["model"])
     stored.unlink()
     assert "--best" not in training.export(file, unfinished=True)
-    monkeypatch.setattr("p2pfl.report.peer_run.PeerRun.evaluations", lambda _: {0: {"val_loss": 1.0}})
-    with pytest.raises(InvalidConfig, match=r'"loss", and evaluate returned only val_loss.*export without --best'):
+    monkeypatch.setattr("p2pfl.report.peer_run.PeerRun.evaluations", lambda _: {0: {"val_size": 1.0}})
+    with pytest.raises(
+        InvalidConfig, match=r"score or loss, and evaluate returned only val_size.*export without --best"
+    ):
         training.export(file, unfinished=True, best=True)
 
 

@@ -1,20 +1,26 @@
-"""No member ends, without a word, with a model that its own held-out data clearly rejects."""
+"""A member keeps its best global model, and deploys no result that its own held-out data rejects beside that."""
 
 import logging
 import subprocess
 import sys
+from pathlib import Path
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
-from safetensors import safe_open
+from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from p2pfl.cli import app
-from p2pfl.learning.own_judgment import losses_of_mean
-from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE
+from p2pfl.learning.loop_task import LoopTask
+from p2pfl.node.disk.own_figures import note_figures
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, FINISHED_FILE, MODEL_FILE, own_best_file
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.jobs.training.best_average import WORSE_THAN_ALONE, OwnBest, judge_fetched
+from p2pfl.node.jobs.training.ending import REJECTED, carry_best
 from p2pfl.node.jobs.training.last_average import save_average
+from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import describe
@@ -25,10 +31,18 @@ from tests.node.jobs.peers import Peers, found, found_banks
 LIAR = 2
 
 
-def chosen(pump, place, *, is_done=False):
-    """Return what a member ends with after a restart."""
+def judged(pump, place, *, is_done=False):
+    """Return a member's warnings about its last model, after a restart."""
     peer, model = pump.prepared[place], pump.model(place)
-    return OwnBest(peer).choose(model, peer.trainer.evaluate(model)["loss"], is_done=is_done)
+    return OwnBest(peer).judge(model, peer.trainer.evaluate(model), is_done=is_done)
+
+
+def fault_of(peer):
+    return result_fault(peer.home.run_path, peer.federation.charter)
+
+
+def best_of(peer):
+    return peer.trainer.evaluate(load_file(peer.home.run_path / BEST_FILE)["model"])
 
 
 def test_one_lie_in_the_last_round_leaves_each_member_its_best_average(tmp_path):
@@ -41,11 +55,11 @@ def test_one_lie_in_the_last_round_leaves_each_member_its_best_average(tmp_path)
     )
     size = pump.prepared[0].trainer.size
     pump.finish()
-    for place in range(LIAR):
-        trainer, (model, earlier, (warning,)) = pump.prepared[place].trainer, chosen(pump, place)
-        assert trainer.evaluate(pump.model(place))["auc"] < 0.4
-        assert trainer.evaluate(model)["auc"] > 0.6
-        assert f"after {earlier} rounds" in warning
+    for place, peer in enumerate(pump.prepared[:LIAR]):
+        assert peer.trainer.evaluate(pump.model(place))["auc"] < 0.4
+        assert judged(pump, place, is_done=True) == (REJECTED,)
+        assert fault_of(peer).kind == "worse-result"
+        assert best_of(peer)["auc"] > 0.6
 
     # The same average comes back when the liar is removed, and with `fetch`.
     for peer, node in zip(pump.prepared, pump.nodes.values(), strict=True):
@@ -53,18 +67,30 @@ def test_one_lie_in_the_last_round_leaves_each_member_its_best_average(tmp_path)
         (peer.home.run_path / FINISHED_FILE).write_text(peer.started.charter)
     home = pump.prepared[1].home
     write_over(tmp_path / "initial.safetensors", home.run_path / AVERAGE_FILE, home.run_path / MODEL_FILE, {})
+    assert judge_fetched(home) == REJECTED
     following = Peer.prepare(changed([peer.home for peer in pump.prepared], rounds=0)[0])
-    model, _, warnings = OwnBest(following).choose(pump.model(0), None, is_done=False)
-    assert following.trainer.evaluate(model)["auc"] > 0.6
-    assert "earlier version" in warnings[0]
-    assert "clearly rejects" in judge_fetched(home)
-    assert "best_rounds" in metadata_in(home.run_path / MODEL_FILE)
+    OwnBest(following).judge(pump.model(0), following.trainer.evaluate(pump.model(0)), is_done=True)
+    assert "the best model of the earlier jobs" in fault_of(following).problem
+    assert best_of(following)["auc"] > 0.6
 
 
-def test_honest_members_with_unequal_data_keep_the_last_average(tmp_path):
+def test_a_false_bias_is_rejected_although_it_leaves_the_auc(tmp_path):
+    def shift_outputs(place, round, vector):
+        if (place, round) == (LIAR, 7):
+            vector[size - 2 : size] += (-7, 7)
+
+    pump = Peers(found_banks(tmp_path, 3, {"training": {"rounds": 8, "local_steps": 15}}), shift_outputs, judges=True)
+    size = pump.prepared[0].trainer.size
+    peer = pump.finish().prepared[0]
+    assert peer.trainer.evaluate(pump.model(0))["auc"] > best_of(peer)["auc"] - 0.05
+    assert judged(pump, 0, is_done=True) == (REJECTED,)
+    assert "the result has loss" in fault_of(peer).problem
+
+
+def test_honest_members_with_unequal_data_accept_the_last_average(tmp_path):
     homes = found_banks(tmp_path, 3, {"training": {"rounds": 8, "local_steps": 15}}, alpha=0.1)
     pump = Peers(homes, judges=True).finish()
-    assert [chosen(pump, place, is_done=True)[1:] for place in range(3)] == [(None, ())] * 3
+    assert [judged(pump, place, is_done=True) for place in range(3)] == [()] * 3
 
 
 def test_a_liar_that_undoes_every_round_is_found_by_the_model_trained_alone(tmp_path):
@@ -73,16 +99,54 @@ def test_a_liar_that_undoes_every_round_is_found_by_the_model_trained_alone(tmp_
             vector[:] = 3 * pump.nodes[LIAR].asked[-1].vector - 2 * vector
 
     pump = Peers(found(tmp_path, 3, "digits", {"training": {"rounds": 1, "local_steps": 60}}), undo, judges=True)
-    assert WORSE_THAN_ALONE in chosen(pump.finish(), 0, is_done=True).warnings
+    assert WORSE_THAN_ALONE in judged(pump.finish(), 0, is_done=True)
 
 
-def test_a_task_with_only_a_mean_loss_is_judged_by_what_it_has_learned():
-    first = losses_of_mean(2.0, None)
-    best = losses_of_mean(0.4, first)
-    verdicts = [
-        losses_of_mean(loss, best).are_clearly_above(best, counts_bias=True) for loss in (1.1, 1.3, float("nan"))
-    ]
-    assert verdicts == [False, True, True]
+def scripted(run, rounds, *, charter="this", monitor=None):
+    """Return the peer of a script. Its models are vectors of one number, which is their accuracy."""
+    peer = Mock()
+    peer.home.run_path = run
+    peer.federation.task.task = Mock(LoopTask)
+    peer.federation.charter = Mock(continues=None, hides_failures=False, privacy=None)
+    peer.federation.charter.training = Mock(monitor=monitor, mode="max")
+    peer.federation.charter.task.all_member_rounds = 0
+    peer.plan = Mock(rounds=rounds, diameter=1)
+    peer.started.charter = charter
+    peer.trainer = Mock(size=1, evaluate=lambda model: {"accuracy": float(model[0]), "examples": 300})
+    return peer
+
+
+def trained(peer, accuracies):
+    """Show a peer these global models, the last one as the result. Return the accuracy of its best one."""
+    *earlier, last = (np.array([each], np.float32) for each in accuracies)
+    for rounds, model in enumerate(earlier):
+        OwnBest(peer).see(rounds, model, peer.trainer.evaluate(model))  # as after a restart
+    OwnBest(peer).judge(last, peer.trainer.evaluate(last), is_done=True)
+    best = peer.home.run_path / own_best_file(peer.federation.charter.training.monitor)
+    return pytest.approx(load_file(best)["model"][0])
+
+
+@pytest.mark.parametrize("monitor", [None, "accuracy"])
+def test_a_chain_of_continued_jobs_is_judged_by_the_best_model_of_all(tmp_path, monitor):
+    months = [(0.5, 0.97, 0.95), (0.95, 0.8, 0.7), (0.7, 0.75, 0.8), (0.8, 0.9, 0.96)]
+    problems = []
+    for month, accuracies in enumerate(months):
+        run = tmp_path / str(month)
+        run.mkdir()
+        peer = scripted(run, rounds=2, charter=str(month), monitor=monitor)
+        if month:
+            note_figures(run, continues=True)
+            carry_best(tmp_path / str(month - 1), run, peer.federation.charter, with_model=True)
+        assert trained(peer, accuracies) == 0.97
+        problems.append(fault_of(peer) and fault_of(peer).problem)
+    earlier = "on this member's held-out data, and the best model of the earlier jobs had 0.97"
+    assert problems == [None, f"the result has accuracy 0.7 {earlier}", f"the result has accuracy 0.8 {earlier}", None]
+
+
+def test_a_pretrained_model_stays_the_best_if_training_only_harms_it(tmp_path):
+    peer = scripted(tmp_path, rounds=2)
+    assert trained(peer, (0.97, 0.8, 0.7)) == 0.97
+    assert "the initial model had 0.97" in fault_of(peer).problem
 
 
 SOURING = """
@@ -101,7 +165,7 @@ class Souring(Digits):
 
 
 @pytest.mark.long
-def test_log_status_report_and_export_say_that_the_model_is_an_earlier_average(tmp_path):
+def test_a_rejected_result_stays_the_model_and_is_used_only_on_request(tmp_path):
     (tmp_path / "souring.py").write_text(SOURING)
     terms = {"training": {"rounds": 4, "local_steps": 20}, "averaging": {"topology": "ring", "masks": "off"}}
     data = [{"peers": 2, "index": index} for index in range(2)]
@@ -113,14 +177,18 @@ def test_log_status_report_and_export_say_that_the_model_is_an_earlier_average(t
         finally:
             second.kill()
     folder, output = str(home.path), str(tmp_path / "out.safetensors")
-    said = [
-        CliRunner().invoke(app, line).output
-        for line in (["status", folder], ["report", folder], ["export", folder, output])
-    ]
-    level, logged, _ = describe(read_trace(home.run_path / TRACE_FILE)[-1].event)
+    said = [CliRunner().invoke(app, [command, folder]).output for command in ("status", "report")]
+    end = read_trace(home.run_path / TRACE_FILE)[-1].event
+    level, logged, _ = describe(end)
     assert level == logging.WARNING
+    assert end.agreed
     for text in (logged, *said):
-        assert "the average after 3 rounds" in " ".join(text.split())
-    assert "data of   peer-0," in said[0]
-    with safe_open(output, "numpy") as file:
-        assert file.metadata()["best_rounds"] == "3"
+        assert REJECTED in " ".join(text.split())
+    np.save(tmp_path / "rows.npy", np.zeros((1, 64), np.float32))
+    for line in (["export", folder, output], ["predict", folder, str(tmp_path / "rows.npy")], ["score", folder]):
+        refused = CliRunner().invoke(app, line)
+        assert all(way in str(refused.exception) + refused.output for way in ("--best", "--unfinished"))
+    assert CliRunner().invoke(app, ["predict", folder, str(tmp_path / "rows.npy"), "--best"]).exit_code == 0
+    for option, best_rounds in (("--best", "3"), ("--unfinished", None)):
+        assert CliRunner().invoke(app, ["export", folder, output, option]).exit_code == 0
+        assert metadata_in(Path(output)).get("best_rounds") == best_rounds

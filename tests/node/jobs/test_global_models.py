@@ -8,6 +8,7 @@ from safetensors.numpy import load_file, save_file
 
 from p2pfl.core.algorithm_traits import TRAITS
 from p2pfl.gossip.last_average import LastAverage
+from p2pfl.node.disk.own_figures import FIGURES_FILE
 from p2pfl.node.disk.run_files import BEST_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.jobs.training.best_average import OwnBest
@@ -49,7 +50,7 @@ def test_a_missed_average_or_a_kept_update_is_not_global(tmp_path):
     assert not holds_global(plan, 1, average, None, mixed=False)
 
 
-def test_a_local_model_never_replaces_the_result(tmp_path):
+def test_a_local_model_is_never_the_best_one(tmp_path):
     peer = peer_with(tmp_path, topology="ring")
     initial, path = peer.initial.take(), peer.home.run_path / BEST_FILE
     worker = LocalTraining(peer.trainer, 1, best=OwnBest(peer), global_after={0})
@@ -58,10 +59,11 @@ def test_a_local_model_never_replaces_the_result(tmp_path):
         vector = worker.train(round, vector, np.inf, False)[0].vector
     assert metadata_in(path)["rounds"] == "0"
 
-    OwnBest(peer).see(2, vector, None)
-    assert OwnBest(peer).choose(initial, None, is_done=False).earlier == 2
+    OwnBest(peer).see(2, vector, peer.trainer.evaluate(vector))
+    assert OwnBest(peer).judge(initial, peer.trainer.evaluate(initial), is_done=False)
     save_file(load_file(path), path, {"charter": peer.started.charter, "rounds": "2"})  # as 0.6.0 has kept it
-    assert OwnBest(peer).choose(initial, None, is_done=False).earlier is None
+    (peer.home.run_path / FIGURES_FILE).unlink()
+    assert not OwnBest(peer).judge(initial, peer.trainer.evaluate(initial), is_done=False)
 
 
 @pytest.mark.parametrize("has_join", [True, False])

@@ -149,10 +149,9 @@ def test_a_failure_in_the_own_best_average_is_a_warning(tmp_path, monkeypatch):
     peer = Peer.prepare(noisy(tmp_path, [300, 50, 50])[0])
     monkeypatch.setattr(best_average, "losses_of_rows", lambda *_: 1 / 0)
     best, model = OwnBest(peer), peer.initial.take()
-    best.see(0, model, 0.5)
-    chosen = best.choose(model, 0.5, is_done=True)
-    assert chosen.model is model
-    assert chosen.warnings == ("this member's held-out data has not checked the model: division by zero",)
+    best.see(0, model, {"loss": 0.5})
+    warnings = best.judge(model, {"loss": 0.5}, is_done=True)
+    assert warnings == ("this member's held-out data has not checked the model: division by zero",)
 
 
 def test_what_was_clipped_is_kept_for_the_result_once(tmp_path, monkeypatch):

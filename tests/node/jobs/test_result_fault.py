@@ -1,15 +1,16 @@
 """Which results of a script's job must not be deployed."""
 
+import json
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from p2pfl.core.trace import TOO_FEW_TRAINED, Evaluated, RoundEnded
+from p2pfl.core.trace import TOO_FEW_TRAINED, RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.node.disk.own_figures import FIGURES_FILE
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
-from p2pfl.node.jobs.training.improvement import note_continued, note_loss
 from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.round_log import RoundLog
 from tests.pump import GroupPump
@@ -29,14 +30,14 @@ def fault(tmp_path, pump):
 
 
 @pytest.mark.parametrize(("best_rounds", "kind"), [("0", "untrained-result"), ("2", None)])
-def test_the_initial_model_is_no_result(tmp_path, fault, best_rounds, kind):
+def test_a_stored_result_that_was_replaced_by_the_initial_model_is_none(tmp_path, fault, best_rounds, kind):
     save_file({"w": np.zeros(1)}, tmp_path / MODEL_FILE, {"best_rounds": best_rounds})
     assert fault() == kind
 
 
-def test_a_continued_job_may_keep_the_earlier_model(tmp_path, fault):
+def test_a_stored_continued_job_may_have_kept_the_earlier_model(tmp_path, fault):
     save_file({"w": np.zeros(1)}, tmp_path / MODEL_FILE, {"best_rounds": "0"})
-    note_continued(tmp_path)
+    (tmp_path / "losses.json").write_text('{"continues": true}')
     assert fault() is None
 
 
@@ -46,18 +47,12 @@ def test_the_result_of_an_earlier_release_is_not_judged(tmp_path, fault):
     assert fault() is None
 
 
-@pytest.mark.parametrize(
-    ("initial", "last", "kind"),
-    [
-        ({"loss": 1.0}, {"loss": 1.6}, "worse-result"),
-        ({"loss": 1.0}, {"loss": 1.3}, None),
-        ({"accuracy": 0.9, "examples": 500}, {"accuracy": 0.6, "examples": 500}, "worse-result"),
-        ({"accuracy": 0.9, "examples": 10}, {"accuracy": 0.8, "examples": 10}, None),
-    ],
-)
-def test_only_a_clear_decline_counts(tmp_path, pump, fault, initial, last, kind):
-    for rounds, metrics in ((0, initial), (ROUNDS, last)):
-        note_loss(tmp_path, pump.charter, Evaluated(rounds, metrics))
+@pytest.mark.parametrize(("is_script", "kind"), [(True, "worse-result"), (False, None)])
+def test_only_a_script_s_stored_decline_was_refused_before_and_stays_so(tmp_path, fault, is_script, kind):
+    stored = {"modes": {"accuracy": "max"}, "initial": {"accuracy": 0.9}, "last": {"accuracy": 0.6}}
+    (tmp_path / FIGURES_FILE).write_text(json.dumps(stored))
+    if not is_script:
+        (tmp_path / STOPS_FILE).unlink()
     assert fault() == kind
 
 

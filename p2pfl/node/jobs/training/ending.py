@@ -1,7 +1,6 @@
 """Reads and writes a member's final model and the warnings about it, without torch, which `serve` must not load.
 
-The verdict of the held-out data is in the file's metadata: `warning`, and `best_rounds` if an earlier average was
-chosen.
+Those of the held-out data are in the file's metadata, as `warning`. They have no figure, since an export keeps them.
 """
 
 from pathlib import Path
@@ -11,13 +10,14 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.text import counted, round_text
 from p2pfl.core.trace import TOO_FEW_TRAINED, Note, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE
-from p2pfl.node.disk.start_file import metadata_in, write_over
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE, OWN_BEST_FILE, own_best_file
+from p2pfl.node.disk.start_file import first_file, metadata_in, write_over
 from p2pfl.node.disk.store import link, make_folder
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.warnings_file import read_warnings
 
 NOT_JUDGED = "this member's held-out data has not checked the model: {reason}"
+REJECTED = "this member's held-out data rejects this model; p2pfl export --best writes the best one that it has seen"
 _VERDICT_KEYS = ("warning", "best_rounds")
 
 
@@ -74,8 +74,12 @@ def take_fetched(home: Home, initial: Path) -> None:
 
 def mark_unjudged(home: Home, reason: str) -> str:
     """Write into this member's model that its own data has not checked it, and return that warning."""
+    return add_to_model(home, NOT_JUDGED.format(reason=reason))
+
+
+def add_to_model(home: Home, warning: str) -> str:
+    """Write a warning into this member's model, and return it."""
     model = home.run_path / MODEL_FILE
-    warning = NOT_JUDGED.format(reason=reason)
     metadata = metadata_in(model) | {"warning": warning}
     write_over(model, update=model, target=model, metadata=metadata)  # The tensors stay as they are.
     return warning
@@ -83,16 +87,17 @@ def mark_unjudged(home: Home, reason: str) -> str:
 
 def end_trace_of_fetched(home: Home, rounds: int) -> None:
     """End the trace of a member that has fetched a job's result, so that the commands for a run's model work."""
-    has_last_average = "best_rounds" not in metadata_in(home.run_path / MODEL_FILE)
     trace = TraceWriter(home.run_path / TRACE_FILE, traffic=lambda: (0, 0), max_bytes=home.config.logging.trace_bytes)
     trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
-    trace.write(PeerFinished("done", rounds, agreed=has_last_average, reason=model_warning(home.run_path)))
+    trace.write(PeerFinished("done", rounds, agreed=True, reason=model_warning(home.run_path)))
     trace.close()
 
 
-def carry_best(earlier_run: Path, run: Path, *, with_model: bool) -> None:
+def carry_best(earlier_run: Path, run: Path, charter: Charter, *, with_model: bool) -> None:
     """Give a training the best average and the held-out rows of the earlier training that it continues."""
-    for name in (BEST_FILE, HELD_OUT_FILE) if with_model else (HELD_OUT_FILE,):
-        if (earlier_run / name).exists() and not (run / name).exists():
+    best = first_file(earlier_run, OWN_BEST_FILE, BEST_FILE) if with_model else None
+    sources = {own_best_file(charter.training.monitor): best, HELD_OUT_FILE: first_file(earlier_run, HELD_OUT_FILE)}
+    for name, source in sources.items():
+        if source is not None and not (run / name).exists():
             make_folder(run)
-            link(earlier_run / name, run / name)
+            link(source, run / name)

@@ -46,6 +46,7 @@ from p2pfl.node.disk.dataset import PERSON, Dataset, with_person
 from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.kept_answers import unconfirmed_notes, with_kept_answers
+from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.own_statistics import export_option
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FIRST_LAYERS_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished
@@ -76,7 +77,6 @@ from p2pfl.node.jobs.kind import (
 from p2pfl.node.jobs.training import ending, personal_layers
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.footprint import room_warnings
-from p2pfl.node.jobs.training.improvement import note_continued
 from p2pfl.node.jobs.training.job_shared import check_sharing, newcomer_warnings, unchecked_warning, update_warnings
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.participation import own_figures
@@ -324,7 +324,7 @@ class Training(Kind[Charter]):
     def fetched(
         self, job: OwnJob[Charter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
     ) -> Result:
-        """Finish with an average fetched from another member after an absence: evaluate it, and keep the best model."""
+        """Finish with an average fetched from another member after an absence: judge it beside the best model."""
         home = home_of(job)
         _carry_over(job, home, signer, with_layers=reads_data)
         ending.take_fetched(home, job.files / job.charter.model.file)
@@ -425,15 +425,15 @@ def _carry_over(job: OwnJob[Charter], home: Home, signer: Signer | None, *, with
     if job.continues is None or job.charter.is_evaluation:
         return
     run = home.run_path
-    note_continued(run)
+    note_figures(run, continues=True)
     if personal_layers.checkpoint_round(run) or (run / FIRST_LAYERS_FILE).exists():
         return
     origin = personal_layers.origin_of(job)
     if origin.warning:
         add_warning(run, origin.warning)
     if (earlier_run := _continued_run(job)) is not None:
-        # The best model has personal layers too, and may become this job's result.
-        ending.carry_best(earlier_run, run, with_model=not origin.warning)
+        # The best model has personal layers too.
+        ending.carry_best(earlier_run, run, job.charter, with_model=not origin.warning)
     if with_layers and origin.job is not None:
         personal_layers.carry_layers(job, home_of(origin.job), signer)
 

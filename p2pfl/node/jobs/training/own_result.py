@@ -1,9 +1,10 @@
-"""Says how a job's model serves this member: against the initial model, the other members, and training alone.
+"""Says how a job's model serves this member: against its best global model, the other members, and training alone.
 
 Each comparison has a small file, because the trace loses its beginning. They never leave the member.
 """
 
 import json
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -12,27 +13,29 @@ from typing import Any, NamedTuple
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.gain import Gain, gain_of, modes_of
-from p2pfl.core.metrics import words_of
+from p2pfl.core.judgment import FAR_POINTS, Judgment, has_improved, is_much_worse, judge
+from p2pfl.core.metrics import Mode, usual_mode
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
 from p2pfl.core.trace import Evaluated
 from p2pfl.node.disk.local_baseline import read_baseline
+from p2pfl.node.disk.own_figures import OwnFigures, read_figures
 from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, MODEL_FILE
 from p2pfl.node.disk.shared_values import Values, final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 
-METRICS_FILE = "own-metrics.json"
 BEHIND_FILE = "behind.json"
-WORSE = 0.1
-MUCH_WORSE = 0.5
-"""Shares of the initial value, as for the loss."""
-FEW_POINTS = 0.05
-FAR_POINTS = 0.15
 FAR_SHARE = 0.5
-"""A member is far behind by so much of a rate, or with twice the others' loss. Guesses."""
-_ONE_SIDED = frozenset(("precision", "recall", "sensitivity", "specificity", "ece", "norm", "class"))
-"""An untrained model can be perfect by these, as when it calls every example positive."""
+SLIVER = 0.1
+"""A member is far behind with twice the others' loss, unless the gap is this share of its initial loss. Guesses."""
+_AFTER_FAR_AVERAGES = (
+    "averages moved much farther than its own updates; compare the members' learning rates and preprocessing"
+)
+_AFTER_NO_GAIN = (
+    "check the learning rate, or train longer; if the others' losses fell, check that this member's labels belong to "
+    "its inputs"
+)
 _WHICH_STATISTICS = (
     "the comparison with training alone is for the statistics of batch norm that the script has evaluated, which are "
     "this member's own only if it has taken them"
@@ -46,61 +49,62 @@ class Remark(NamedTuple):
     is_warning: bool
 
 
-def note_metrics(run: Path, charter: Charter, evaluated: Evaluated) -> None:
-    """Keep the metrics of known direction, if they are those of the initial or the last model."""
-    modes = modes_of(evaluated.metrics, charter.training.monitor, charter.training.mode)
-    metrics = {name: value for name, value in evaluated.metrics.items() if name in modes or name == EXAMPLES}
-    if modes and evaluated.rounds == 0:
-        _write(run / METRICS_FILE, {"modes": modes, "initial": metrics})
-    elif modes and evaluated.rounds >= charter.rounds:
-        _write(run / METRICS_FILE, _read(run / METRICS_FILE) | {"modes": modes, "last": metrics})
+def judgment_of(figures: OwnFigures) -> Judgment | None:
+    """Return the verdict on the model with which a run has ended; None if that was not evaluated."""
+    modes: Mapping[str, Mode] = {"loss": "min"} if figures.has_false_bias else figures.modes
+    return judge(figures.last, figures.best, modes, untrained=figures.untrained, is_clear=figures.is_clear)
+
+
+def decline_text(judgment: Judgment, figures: OwnFigures) -> str:
+    """Return the figures of a result, and of the better model that it was compared with."""
+    gain = judgment.gain
+    if judgment.is_beside_untrained or figures.best_rounds == 0:
+        better = "the initial model"
+    elif figures.best_rounds is None:
+        better = "the best model of the earlier jobs"
+    else:
+        better = f"the model after round {figures.best_rounds}"
+    metric = printable(gain.metric)
+    return (
+        f"the result has {metric} {gain.after:.4g} on this member's held-out data, and {better} had {gain.before:.4g}"
+    )
+
+
+def remark_on_result(run: Path, *, had_far_averages: bool) -> Remark | None:
+    """Return what to say of a result that is not rejected; None if it has improved, or that is unknown.
+
+    A ruined classifier guesses, and so does no worse than an untrained one. `had_far_averages`, whether averages went
+    far beyond this member's own updates, tells it from one that has only learned little.
+    """
+    figures = read_figures(run)
+    judgment = judgment_of(figures)
+    if judgment is not None and judgment.is_rejected:
+        return None
+    untrained, last = figures.untrained, figures.last
+    main = gain_of(untrained, last, figures.modes)
+    if main is not None and not has_improved(untrained, last, figures.modes):
+        change = f"this member's held-out {printable(main.metric)} went from {main.before:.4g} to {main.after:.4g}"
+        advice = _AFTER_FAR_AVERAGES if had_far_averages else _AFTER_NO_GAIN
+        return Remark(f"the model is little or no better than the initial one; {change}; {advice}", had_far_averages)
+    if judgment is None:
+        return None
+    if judgment.gain.outcome == "loses" and not judgment.is_beside_untrained:
+        return Remark(f"{decline_text(judgment, figures)}; p2pfl export --best writes that model", is_warning=False)
+    loss = gain_of({"loss": figures.lowest_loss or math.nan}, last, {"loss": "min"})
+    if judgment.gain.metric != "loss" and loss is not None and is_much_worse(loss):
+        return Remark(
+            f"this member's held-out loss rose from {loss.before:.4g} to {loss.after:.4g} while its "
+            f"{printable(judgment.gain.metric)} held; the model is overconfident, so calibrate its probabilities",
+            is_warning=False,
+        )
+    return None
 
 
 def main_figure(run: Path, metrics: Mapping[str, float | None]) -> str:
     """Return the main one of a final model's metrics, as in `dice 0.7912`; empty if there is none."""
-    names = (*_read(run / METRICS_FILE).get("modes", ()), *modes_of(metrics))
+    names = (*read_figures(run).modes, *modes_of(metrics), *filter(usual_mode, metrics))
     name = next((name for name in names if metrics.get(name) is not None), None)
     return "" if name is None else f"{printable(name)} {metrics[name]:.4g}"
-
-
-def worse_metric(run: Path, *, is_suspect: bool) -> Remark | None:
-    """Name a metric other than `loss` by which the last model is worse than the initial one.
-
-    If another metric has improved, only a collapse counts: an initial model that always gives one answer can be right
-    more often than a useful one.
-
-    Args:
-        run: the run folder.
-        is_suspect: whether any such metric deserves a warning, as in a continued training.
-    """
-    noted = _read(run / METRICS_FILE)
-    initial, last = noted.get("initial", {}), noted.get("last", {})
-    gains = [gain for name, mode in noted.get("modes", {}).items() if (gain := gain_of(initial, last, {name: mode}))]
-    has_learned = any(gain.size > FEW_POINTS for gain in gains)
-    remarks = []
-    for gain in gains:
-        if gain.metric == "loss" or not _is_worse(gain, WORSE) or (has_learned and not _has_collapsed(gain)):
-            continue
-        is_clear = gain.outcome == "loses" or ("loss" not in last and _is_worse(gain, MUCH_WORSE))
-        text = (
-            f"the model is worse than the initial one; this member's held-out {printable(gain.metric)} went from "
-            f"{gain.before:.4g} to {gain.after:.4g}; compare the members' learning rates and preprocessing"
-        )
-        remarks.append(Remark(text, is_warning=is_suspect or is_clear))
-    return max(remarks, key=lambda remark: remark.is_warning, default=None)
-
-
-def _is_worse(gain: Gain, share: float) -> bool:
-    is_small = abs(gain.after - gain.before) <= share * abs(gain.before)
-    return gain.size < (-FEW_POINTS if gain.full else 0) and not is_small
-
-
-def _has_collapsed(gain: Gain) -> bool:
-    if gain.before == gain.full or not words_of(gain.metric).isdisjoint(_ONE_SIDED):
-        return False
-    if gain.full and gain.mode == "min":  # An error rate counts as its accuracy would.
-        return gain.full - gain.after < MUCH_WORSE * (gain.full - gain.before)
-    return _is_worse(gain, MUCH_WORSE)
 
 
 def note_standing(
@@ -127,8 +131,8 @@ def note_standing(
     if gain is None or gain.outcome != "loses" or gain.size > -(FAR_POINTS if gain.full else FAR_SHARE):
         return
     # Near zero, twice the others' error is nothing beside what all have learned.
-    initial = _read(run / METRICS_FILE).get("initial", {}).get(gain.metric) or 0
-    if not gain.full and abs(gain.after - gain.before) < WORSE * abs(initial):
+    initial = read_figures(run).initial.get(gain.metric) or 0
+    if not gain.full and abs(gain.after - gain.before) < SLIVER * abs(initial):
         return
     whose = "at the others" if gain.metric in means else "over all members"
     text = (
@@ -165,7 +169,7 @@ def comparisons(run: Path, rounds: int | None = None) -> list[Remark]:
 
 def lacks_baseline(run: Path) -> bool:
     """Return whether `p2pfl run --alone` would give a verdict that the job does not have yet."""
-    return (run / METRICS_FILE).exists() and read_baseline(run) is None
+    return bool(read_figures(run).modes) and read_baseline(run) is None
 
 
 def verdict_text(gain: Gain) -> str:

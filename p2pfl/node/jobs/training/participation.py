@@ -13,8 +13,7 @@ from typing import Any
 
 from p2pfl.core.text import counted
 from p2pfl.core.trace import Bounding
-from p2pfl.node.jobs.training.improvement import no_improvement
-from p2pfl.node.jobs.training.own_result import Remark, comparisons
+from p2pfl.node.jobs.training.own_result import Remark, comparisons, remark_on_result
 from p2pfl.node.jobs.training.round_log import AVERAGED, IDLE, TRAINED, VALUES_CLIPPED, Facts, Header, read_log
 
 Figures = Mapping[str, float]
@@ -174,8 +173,8 @@ def participation_in(
 
 
 def remark_on_model(run: Path, clipped: Mapping[str, int]) -> Remark | None:
-    """Return the remark on a model that has not improved. `clipped` is that of the run's `Participation`."""
-    return no_improvement(run, had_far_averages=bool(clipped["beyond_bound"] or clipped["averages"]))
+    """Return what to say of a result that is not rejected. `clipped` is that of the run's `Participation`."""
+    return remark_on_result(run, had_far_averages=bool(clipped["beyond_bound"] or clipped["averages"]))
 
 
 def _training_rounds(header: Header, log: Mapping[int, Facts]) -> tuple[int, bool]:

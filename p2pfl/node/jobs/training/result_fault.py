@@ -1,6 +1,6 @@
-"""Tells from a finished run's files that the model of a script's job must not be deployed. No torch.
+"""Tells from a run's files whether its result may be deployed, and what to say of it. No torch.
 
-The verdict depends on this member's rows, and so never leaves it.
+All of it depends on this member's rows, and so never leaves the member.
 """
 
 from pathlib import Path
@@ -8,10 +8,11 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.text import counted
 from p2pfl.node.disk.mistakes_file import Mistake
+from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.shared_values import final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.jobs.training.improvement import clear_decline, is_continued
+from p2pfl.node.jobs.training.own_result import decline_text, judgment_of
 from p2pfl.node.jobs.training.participation import participation_in
 
 FEW_AVERAGES = Mistake(
@@ -24,27 +25,40 @@ UNTRAINED = Mistake(
     "the training has ended with its initial model, because {why}",
     "compare the members' labels, inputs and learning rates, and train again",
 )
-WORSE = Mistake("worse-result", "{problem}", "{advice}, and train again")
+WORSE = Mistake(
+    "worse-result",
+    "{decline}",
+    "check that all members code their labels alike and give targets and inputs the same unit and scale, then try a "
+    "lower learning rate or fewer rounds, and last suspect poisoning; p2pfl export --best writes the best model",
+)
 OF_RESULT = {each.kind for each in (FEW_AVERAGES, UNTRAINED, WORSE)}
 """No correction of the script mends these, since the job is over."""
 
 
 def result_fault(run: Path, charter: Charter) -> Mistake | None:
-    """Return what is wrong with the model that a finished training has left in `run`; None if nothing is known."""
-    if not charter.training.rounds or not (run / STOPS_FILE).exists():
+    """Return what is wrong with the model that a training has left in `run`; None if nothing is known."""
+    if charter.is_script and not charter.training.rounds:
         return None
+    figures = read_figures(run)
+    has_stops = (run / STOPS_FILE).exists()  # Only a script's run has that file.
+    if has_stops and (fault := _lack_of_training(run, charter, continues=figures.continues)):
+        return fault
+    judgment = judgment_of(figures) if has_stops or figures.is_judged else None
+    if judgment is None or not judgment.is_rejected:
+        return None
+    return WORSE.format(decline=decline_text(judgment, figures))
+
+
+def _lack_of_training(run: Path, charter: Charter, *, continues: bool) -> Mistake | None:
     seen = participation_in(run, compares=False)
     # After an early stop, fewer rounds are counted.
     if seen is not None and seen.rounds == charter.training.rounds < 2 * seen.without_average:
         return FEW_AVERAGES.format(count=seen.without_average, rounds=counted(seen.rounds, "round"))
-    if is_continued(run):  # Its initial model is an earlier result, and its last average is judged against that.
+    if continues:  # Its initial model is an earlier result.
         return None
-    if metadata_in(run / MODEL_FILE).get("best_rounds") == "0":
+    if metadata_in(run / MODEL_FILE).get("best_rounds") == "0":  # Up to 0.11.0, a peer could replace the result.
         return UNTRAINED.format(why="this member's held-out data clearly rejects the last average")
     monitor = charter.training.monitor
     if monitor and (final := final_evaluation(run)) is not None and not final.rounds:
         return UNTRAINED.format(why=f"no round has improved {monitor}")
-    if decline := clear_decline(run):
-        problem, _, advice = decline.rpartition("; ")
-        return WORSE.format(problem=problem, advice=advice)
     return None

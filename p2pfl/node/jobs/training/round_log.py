@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import Round
-from p2pfl.core.trace import TOO_FEW_TRAINED, Bounded, Bounding, Evaluated, Event, RoundEnded, SharedEvaluated
+from p2pfl.core.trace import TOO_FEW_TRAINED, Bounded, Bounding, Event, RoundEnded, SharedEvaluated
 from p2pfl.core.upload_log import Resume
 from p2pfl.node.disk.store import KEY_MODE, store_failed, write_atomic
-from p2pfl.node.jobs.training.improvement import note_loss
 
 if TYPE_CHECKING:
     from p2pfl.gossip.group.plan import GroupPlan
@@ -140,8 +139,6 @@ class RoundLog:
         """
         if isinstance(event, Bounded):
             self._append(event.round, Facts(marks=[str(event.how)]))
-        elif isinstance(event, Evaluated):
-            note_loss(self._path.parent, self._charter, event)
         elif isinstance(event, SharedEvaluated) and event.ends_training:
             self._append(event.rounds, Facts(marks=[IDLE]))
         elif isinstance(event, RoundEnded):

@@ -1,6 +1,6 @@
 """One run of a training peer, from its start or restart until the last round, a signal, or an error.
 
-Under the lock of the run folder, `_Run` resumes from the checkpoints, drives the machine, and chooses and saves the
+Under the lock of the run folder, `_Run` resumes from the checkpoints, drives the machine, and judges and saves the
 final model. `LocalTraining` runs in a worker thread: it evaluates, pays the privacy budget, and makes the local steps.
 """
 
@@ -47,7 +47,7 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Hooks
-from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
+from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.driving import Ended, drive, neighbors_of, restoring_signal_handlers
 from p2pfl.node.jobs.training.ending import NoAverage, why_no_average
@@ -178,7 +178,7 @@ class _Run:
         trainer_state: the trainer's state from the checkpoint that it resumed from.
         remarks: lines for the trace, on problems that were worked around while the files were opened.
         best: keeps the model that did best on this member's held-out data, in case the last one is much worse.
-            None if shared metrics choose the model.
+            None in an evaluation job.
         shared: evaluates averages with the other members; None unless the charter shares metrics.
         recorder: writes the run's events to the trace, the status file and the log.
         untrained: the vector before any training: the initial one, with a table's statistics once they are averaged.
@@ -249,7 +249,7 @@ class _Run:
         latest = _LatestModel(model, checkpoint.round, history, every)
 
         metrics = metrics_of(peer, status, opened.checkpoints)
-        best = None if shared is not None and shared.chooses_model else OwnBest(peer)
+        best = None if peer.federation.charter.is_evaluation else OwnBest(peer)
         contributors = Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member)
         group_plan = peer.plan if isinstance(peer.plan, GroupPlan) else None
         rounds = RoundLog(run_path, peer.federation.charter, peer.started.member, group_plan, opened.resume)
@@ -381,7 +381,7 @@ class _Run:
         return last is not None and not np.allclose(last.vector, self.untrained, rtol=1e-6, atol=1e-6)
 
     def _end(self, *, is_training: bool) -> None:
-        """Choose and save this member's model, and record the end of the run."""
+        """Judge and save this member's model, and record the end of the run."""
         peer = self.peer
         if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
@@ -395,29 +395,22 @@ class _Run:
         if is_done and self.shared is not None:
             evaluated = self.shared.evaluated_model(self._final_average())
             self.latest.vector = self.latest.vector if evaluated is None else evaluated
-        if is_training:  # A thread still uses the trainer's model, so no model can be evaluated.
-            chosen = Chosen(self.latest.vector, earlier=None, warnings=())
-            if is_done:  # Otherwise an earlier model's metrics would pass for those of the result.
-                self.recorder.record(Evaluated(self.latest.rounds, {}))
-        else:
+        warnings: tuple[str, ...] = (finished.reason,)
+        if not is_training:  # Otherwise a thread still uses the trainer's model, so no model can be evaluated.
             has_result = finished.agreed or max(self.global_after, default=0) >= peer.plan.rounds
-            chosen = self._choose_model(is_done=is_done and has_result)
-        warnings = (finished.reason, *chosen.warnings)
+            warnings += self._judge(is_done=is_done and has_result)
+        elif is_done:  # An earlier model's metrics must not pass for those of the result.
+            self.recorder.record(Evaluated(self.latest.rounds, {}))
         if self._has_settled_unmasked():
             add_warning(peer.home.run_path, SETTLED)
         if is_done and self.shared is not None:
-            warnings += self.shared.end(self._final_average(), chosen.model)
+            warnings += self.shared.end(self._final_average(), self.latest.vector)
         warning = "; ".join(filter(None, warnings))
-        self._save_chosen(chosen, warning)
+        self._save_model(warning)
         save_average(peer, self.machine.last_average)
         if is_done:
             write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
-        # `agreed` says that this member ends with the same model as the others. An earlier round's model is not that.
-        # On a graph the ledger shows it, so under DP it must not tell what the held-out rows have chosen.
-        charter = peer.federation.charter
-        hides_choice = charter.hides_failures and charter.averaging.is_graph
-        has_common_model = finished.agreed and (chosen.earlier is None or hides_choice)
-        self.recorder.record(replace(finished, agreed=has_common_model, reason=warning))
+        self.recorder.record(replace(finished, reason=warning))
 
     def _has_settled_unmasked(self) -> bool:
         """Return whether a job with secure aggregation has ended by settling on its graph."""
@@ -430,31 +423,29 @@ class _Run:
         last = self.machine.last_average
         return self.untrained if last is None else last.vector
 
-    def _choose_model(self, *, is_done: bool) -> Chosen:
-        """Return the model to end with, and record its metrics. `is_done` says whether it has the job's result."""
+    def _judge(self, *, is_done: bool) -> tuple[str, ...]:
+        """Record the last model's metrics, and return warnings about it. `is_done` says whether it is the result."""
+        best = self.best
+        if best is not None:
+            best.measure_stored()  # First, since `evaluate=` may be where a script saves.
+            has_monitor = self.peer.federation.charter.training.monitor is not None
+            if has_monitor and self.shared is not None and (measured := self.shared.last_measured()):
+                best.see(*measured)  # No round has begun with the last average, and the result may be another.
         metrics = metrics_after(self.latest.rounds, self.peer.trainer, self.latest.vector)
-        chosen = Chosen(self.latest.vector, earlier=None, warnings=())
-        if self.best is not None:
-            chosen = self.best.choose(self.latest.vector, metrics.get("loss"), is_done=is_done)
-        if chosen.earlier is not None:  # The model of an earlier round replaces the last one.
-            metrics = self.peer.trainer.evaluate(chosen.model)
         self.recorder.record(Evaluated(self.latest.rounds, metrics))
-        return chosen
+        return () if best is None else best.judge(self.latest.vector, metrics, is_done=is_done)
 
-    def _save_chosen(self, chosen: Chosen, warning: str) -> None:
-        """Write the chosen model into the run folder. `warning` may be empty."""
+    def _save_model(self, warning: str) -> None:
+        """Write the last model into the run folder. `warning` may be empty."""
         # A new model, because a thread may still train the trainer's.
         model = make_model(self.peer.federation.task.task)
         share_the_rest(self.peer.trainer.model, model)
-        assign(model, chosen.model)
+        assign(model, self.latest.vector)
         rounds = self.latest.rounds
         metadata = {"charter": self.peer.plan.charter.hex(), "member": self.peer.started.member, "rounds": str(rounds)}
-        rounds_in_model = rounds if chosen.earlier is None else chosen.earlier
-        metadata["contributors"] = ",".join(self.recorder.contributors.before(rounds_in_model))
+        metadata["contributors"] = ",".join(self.recorder.contributors.before(rounds))
         if warning:
             metadata["warning"] = warning
-        if chosen.earlier is not None:
-            metadata["best_rounds"] = str(chosen.earlier)
         save_model(
             self.peer.home.run_path / MODEL_FILE,
             model,
@@ -662,7 +653,7 @@ class LocalTraining:
         model = self._trainer.model_after(vector, mixed=False)
         metrics = metrics_after(round, self._trainer, model)
         if best is not None:
-            best.see(round, model, metrics.get("loss"))
+            best.see(round, model, metrics)
         return [Evaluated(round, metrics)] if is_due else []
 
     def persist(self, checkpoints: Checkpoints, record: Record) -> MappedCheckpoint | None:

@@ -73,11 +73,7 @@ class _Measured(NamedTuple):
 
 
 class SharedMetrics:
-    """The `Evaluator` of a peer whose charter shares metrics.
-
-    Attributes:
-        chooses_model: whether the shared metrics alone decide on the final model, and not this member's own loss.
-    """
+    """The `Evaluator` of a peer whose charter shares metrics."""
 
     _measured: _Measured
     _results: Values
@@ -99,7 +95,6 @@ class SharedMetrics:
         """Their `example_counts`, also if withheld: a script may show only after a restart that it samples."""
         self._canceled: EvaluationCanceled | None = None
         self._own: Evaluated | None = None
-        self.chooses_model = training.monitor is not None or charter.is_evaluation
 
     def sharing(self) -> Sharing:
         """Count a new start, and return what the machine needs."""
@@ -222,6 +217,13 @@ class SharedMetrics:
             return None
         is_last = self._measured.is_last or self._history.has_stopped
         return own if is_last and own.rounds == event.rounds else None
+
+    def last_measured(self) -> tuple[int, Vector, dict[str, float]] | None:
+        """Return the rounds, the model and this member's metrics of the last evaluation since the peer's start."""
+        own = self._own
+        if own is None or own.rounds != self._measured.rounds:
+            return None
+        return own.rounds, self._measured.model, own.metrics
 
     def close(self) -> bool:
         """Ask the script nothing further. Return whether a thread still waits for its answer."""

@@ -13,6 +13,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import is_held, privately
 from p2pfl.node.disk.versions import runs_before
+from p2pfl.node.jobs.training.ending import REJECTED
 from p2pfl.node.jobs.training.personal_layers import checkpoint_round, last_layers, put_layers
 from p2pfl.node.jobs.training.round_log import AVERAGED, read_log
 
@@ -83,11 +84,11 @@ def _held_out_verdict(run: Path) -> str:
     """Return what is known of the last average's quality. A peer that stops records only a rejection."""
     at_stop = metadata_in(run / MODEL_FILE)
     unjudged = "it was not judged as a final model on this member's held-out data"
-    if "best_rounds" not in at_stop:
+    if REJECTED not in at_stop.get("warning", "") and "best_rounds" not in at_stop:
         return unjudged
     if int(at_stop.get("rounds", 0)) < average_rounds(run):  # The peer has trained on since that stop.
         return f"{unjudged}, which clearly rejected an earlier average"
-    return "this member's held-out data clearly rejects it: a member may have cheated, or training went on too long"
+    return "this member's held-out data clearly rejects it"
 
 
 def _recover_average(home: Home, signer: Signer | None) -> list[str]:

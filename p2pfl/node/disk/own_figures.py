@@ -1,0 +1,67 @@
+"""The metrics on which a member's verdict on a training's result rests. They never leave the member.
+
+They have a file of their own, because the trace loses its beginning.
+"""
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.metrics import Mode
+from p2pfl.node.disk.store import make_folder, replace_durably
+
+FIGURES_FILE = "own-metrics.json"
+"""In the run folder."""
+
+
+@dataclass(frozen=True)
+class OwnFigures:
+    """Metrics on this member's held-out data. Those of a model that was not evaluated are empty.
+
+    Attributes:
+        modes: the directions of those that may decide, the main one's first.
+        initial, last: those of the initial model, and of the model with which the run has ended.
+        best: those of the best global model, unless that is untrained.
+        best_rounds: after how many rounds that was the average; None if it is of an earlier job or version.
+        lowest_loss: of all global models that were judged.
+        continues: whether the initial model is an earlier training's result.
+        is_clear: for a task, whether the losses of single rows reject the last model beside the best one.
+        has_false_bias: for a task, whether they show that its outputs are all shifted, which hides from an AUC.
+        is_judged: False in a run that has ended under 0.11.0 or earlier, which noted only `initial` and `last`.
+    """
+
+    modes: dict[str, Mode] = field(default_factory=dict)
+    initial: dict[str, float] = field(default_factory=dict)
+    last: dict[str, float] = field(default_factory=dict)
+    best: dict[str, float] = field(default_factory=dict)
+    best_rounds: int | None = None
+    lowest_loss: float | None = None
+    continues: bool = False
+    is_clear: bool | None = None
+    has_false_bias: bool = False
+    is_judged: bool = False
+
+    @property
+    def untrained(self) -> dict[str, float]:
+        """`initial`, unless the training continues another."""
+        return {} if self.continues else self.initial
+
+
+def read_figures(run: Path) -> OwnFigures:
+    """Return the figures in a run folder; empty ones if the file is missing or damaged."""
+    figures = OwnFigures()
+    with suppress(OSError, ValueError, TypeError):
+        figures = OwnFigures(**json.loads((run / FIGURES_FILE).read_bytes()))
+    with suppress(OSError, ValueError, TypeError, KeyError):  # 0.11.0 and earlier have noted this in another file.
+        figures = replace(figures, continues=json.loads((run / "losses.json").read_bytes())["continues"])
+    return figures
+
+
+def note_figures(run: Path, **changes: Any) -> OwnFigures:
+    """Change some of the figures durably, and return all. Raises `StoreFailed`."""
+    figures = replace(read_figures(run), **changes)
+    make_folder(run)
+    replace_durably(run / FIGURES_FILE, [json.dumps(asdict(figures)).encode()])
+    return figures
