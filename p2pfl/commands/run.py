@@ -336,35 +336,34 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.node.consortium.script_client import LastingConsortium
     from p2pfl.node.consortium.script_runs import note_start_by_hand
     from p2pfl.script.arguments import filled
-    from p2pfl.script.launch.job_run import output_of, remaining
+    from p2pfl.script.launch.job_run import remaining, run_job
     from p2pfl.script.launch.series_run import run_series
     from p2pfl.script.links.job_choice import parameters_of
-    from p2pfl.script.role import ALONE, JOB, OUTPUT, SERIES_OUTPUT
+    from p2pfl.script.role import ALONE, JOB, OUTPUT
 
     output = Path(environment.get(OUTPUT, Path.cwd()))
     if environment[JOB] and ALONE not in environment:
         job = LastingConsortium(config).job(environment[JOB])
         if followed := note_start_by_hand(job.consortium.file, job.consortium.file.find(job.id)):
             say(f"the output folder is the follower's, {quoted(followed)}; no notification will deploy its files")
-            output = followed
-            environment = environment | {SERIES_OUTPUT: str(output)}
-        if getattr(job.terms().charter, "series", None) is not None:
-            if own := remaining(job.series()):
-                run_series(config, job.series(), script, arguments, say)
-                say_all(series_table(job.series_results()))
-                if lapsed := [each.id[:8] for each in own if each.state == "lapsed"]:
-                    raise RoundFailed(
-                        f"{counted(len(lapsed), 'job')} of the series lapsed; p2pfl jobs {quoted(config)} {lapsed[0]} "
-                        "says why, and how to go on"
-                    )
-                if not any(each.result for each in job.series()):
-                    raise RoundFailed(f"no job of the series has a result; p2pfl jobs {quoted(config)} says why")
-                if all(row.mistake for row in job.series_results() if row.state == "done"):
-                    raise RoundFailed(f"no job of the series has a usable model; p2pfl jobs {quoted(config)} says why")
-                say(f"next: p2pfl export {quoted(config)} model.safetensors --job JOB")
-                return
-            output = followed or output_of(job)
-            environment = environment | {SERIES_OUTPUT: str(output)}
+        is_in_series = getattr(job.terms().charter, "series", None) is not None
+        if is_in_series and (own := remaining(job.series())):
+            run_series(config, job.series(), script, arguments, say)
+            say_all(series_table(job.series_results()))
+            if lapsed := [each.id[:8] for each in own if each.state == "lapsed"]:
+                raise RoundFailed(
+                    f"{counted(len(lapsed), 'job')} of the series lapsed; p2pfl jobs {quoted(config)} {lapsed[0]} "
+                    "says why, and how to go on"
+                )
+            if not any(each.result for each in job.series()):
+                raise RoundFailed(f"no job of the series has a result; p2pfl jobs {quoted(config)} says why")
+            if all(row.mistake for row in job.series_results() if row.state == "done"):
+                raise RoundFailed(f"no job of the series has a usable model; p2pfl jobs {quoted(config)} says why")
+            say(f"next: p2pfl export {quoted(config)} model.safetensors --job JOB")
+            return
+        if followed or is_in_series:  # The job has a folder of its own, which gets its result.
+            code = run_job(config, job, script, arguments, say, output=followed).code
+            raise typer.Exit(1 if code is None or code < 0 else code)
     words, of_parameters = filled(arguments, parameters_of(config, environment[JOB] or None), output)
     _become_script(script, words, environment | of_parameters)
 

@@ -19,6 +19,7 @@ from p2pfl.core.text import round_text
 from p2pfl.core.trace import Evaluated, Event, PeerFinished, RoundEnded
 from p2pfl.node.disk.mistakes_file import Mistake, has_room
 from p2pfl.script.comparison import Curve
+from p2pfl.script.mistakes.short_files import failed_save
 from p2pfl.script.role import EVENTS_FILE, Gate, Role
 from p2pfl.script.trial.batch_loop import BatchLoop
 from p2pfl.script.warning import OF_PEER
@@ -233,6 +234,8 @@ class Copy:
             self.stop()
             raise self._failure(self._why_ended(code), "".join(deque(self._lines(), SHOWN_LINES)))
         self.has_ended = True  # What it has left running, such as an upload, goes on as it would under `python`.
+        if self.role.mode == "federated" and (mistake := failed_save(self.role.output, values=0)):
+            raise RoundFailed(mistake.text)
 
     def stop(self) -> None:
         """Kill the copy and what it has started, unless it has succeeded."""

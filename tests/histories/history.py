@@ -16,6 +16,7 @@ from safetensors.numpy import load_file
 from p2pfl import save_model
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.upkeep.outbox_file import read_queues
+from p2pfl.script.launch.result_file import RESULT_FILE
 from tests.histories.problem import DATASETS, MEMBERS, Job, make_model, own_mean
 from tests.histories.sites import advice_in, production
 from tests.node.consortium.sharing import trial_in
@@ -274,6 +275,7 @@ class History:
             assert not self._view(job, name).script_failure
             job.unsaved.remove(name)
         files = [folder / ("elsewhere.pt" if name in job.mislaid else "model.pt")] if is_done else []
+        files += [folder / RESULT_FILE] if is_done else []
         with_own_statistics = files.copy()
         if name not in job.cleaned:
             files.append(folder / f"exported-{len(self._checked)}.safetensors")

@@ -24,10 +24,13 @@ _ADVICE = re.compile(
 
 
 def production(name):
-    return Path(f"production-{name}", "model.pt").absolute()
+    return Path(f"production-{name}", "model").absolute()
 
 
 class Sites(Living):
+    deploys_scripts_file = True
+    """The hook then fails if a script has saved under another name."""
+
     def __init__(self, python, p2pfl):
         self._python, self._p2pfl = python, p2pfl
         self._followers = {}
@@ -51,7 +54,7 @@ class Sites(Living):
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind(("127.0.0.1", 0))
         address = (f"/ip4/127.0.0.1/tcp/{held.getsockname()[1]}",)
-        notices = {"command": tuple(hook_command(production(name)))}
+        notices = {"command": tuple(hook_command(production(name), takes_scripts_file=self.deploys_scripts_file))}
         return {"listen": address, "announce": address, "stop_seconds": 2.0, "notices": notices}
 
     def spawn(self, log, *words):

@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from p2pfl.node.consortium.followed_commands import is_followed
+from p2pfl.script.launch.result_file import RESULT_FILE
 from tests.histories.fixtures import MARKS, python  # noqa: F401
 from tests.histories.problem import MEMBERS
 from tests.histories.sites import Sites, advice_in, production
@@ -61,6 +63,8 @@ for epoch in federation:
 class Members(Sites):
     """Each follows with a script of its own."""
 
+    deploys_scripts_file = False
+
     def follow(self, name):
         self.stop_followers(name)
         words = ("run", f"{name}.py", "--config", name, "--follow", "--dataset", "default", "--", name)
@@ -89,12 +93,12 @@ class Members(Sites):
         """Return each member's file in production, once that is this job's."""
 
         def has_arrived(name):
-            saved = Path("runs", f"{name}-{job}", "model.pt")
+            saved = Path("runs", f"{name}-{job}", RESULT_FILE)
             is_done = self.view(name, job).state == "done" and production(name).exists()
             return is_done and saved.exists() and saved.read_bytes() == production(name).read_bytes()
 
         self.until(lambda: all(map(has_arrived, MEMBERS)), f"all have deployed {job}")
-        return [torch.load(production(name)) for name in MEMBERS]
+        return [load_file(production(name)) for name in MEMBERS]
 
     def crash(self, name):
         """Kill a member's peer and its script, which waits in a round, and start both again."""

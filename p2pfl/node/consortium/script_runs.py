@@ -29,8 +29,10 @@ from p2pfl.node.jobs.kind import Family, family_of
 FOLLOW_FOLDER = "follow"
 RUN_FILE = "script-run.json"
 _CAUSES = {
+    "failed-save": "a file of the model was not written whole",
     "few-averages": "most rounds had no average",
     "saves-local": "your script has saved local weights in place of a global model",
+    "saves-worse": "your script has saved a far worse model than the result",
     "untrained-result": "its result here is the initial model",
     "worse-result": "your held-out data finds its result much worse than an earlier model",
 }
@@ -42,6 +44,7 @@ class ScriptRun(Settings):
 
     Attributes:
         output: the script's output folder.
+        result: the file there to which the job's result was exported; empty if none was.
         exit_code: negative for a signal. None while it runs, and if it was interrupted or has ended before its job.
         is_running: whether it still runs.
         is_superseded: whether a person has since started a script for the job.
@@ -50,6 +53,7 @@ class ScriptRun(Settings):
     """
 
     output: str
+    result: str = ""
     exit_code: int | None = None
     is_running: bool = False
     is_superseded: bool = False

@@ -52,8 +52,10 @@ class Notice(Settings):
         subject: one line.
         text: a few lines, of which the last says what to do.
         exit_code: with `script_ended`, the script's exit code; None if it did not get to save the job's result.
-        output: with `script_ended`, the script's output folder; otherwise None. This and `exit_code` are also None
-            if the notification comes so late that a newer model may have been deployed.
+        output: with `script_ended`, the script's output folder; otherwise None. This, `result` and `exit_code` are
+            also None if the notification comes so late that a newer model may have been deployed.
+        result: with `script_ended`, the file in that folder to which p2pfl has exported the job's result; None if this
+            member rejects the result, or the job has trained nothing.
         is_evaluation: whether `script_ended` is about a job that has trained nothing.
         dataset: with `script_ended`, this member's name for the job's dataset; otherwise None.
         first_job: with `script_ended`, the id of the job with which its chain of continuations began; otherwise None.
@@ -66,6 +68,7 @@ class Notice(Settings):
     text: str
     exit_code: int | None = None
     output: str | None = None
+    result: str | None = None
     is_evaluation: bool = False
     dataset: str | None = None
     first_job: str | None = None
@@ -101,7 +104,7 @@ def script_ended(home: Home, job: JobView, run: ScriptRun, dataset: str, first_j
     is_evaluation = JobFolder.of(home, job.id).is_evaluation()
     code = None if run.is_unsaved else run.exit_code
     of_job = {"is_evaluation": is_evaluation, "dataset": dataset, "first_job": first_job}
-    return notice.model_copy(update={"exit_code": code, "output": run.output, **of_job})
+    return notice.model_copy(update={"exit_code": code, "output": run.output, "result": run.result or None, **of_job})
 
 
 def may_replace(newer: Notice, older: Notice) -> bool:
@@ -112,7 +115,7 @@ def may_replace(newer: Notice, older: Notice) -> bool:
 def outdated(notice: Notice) -> Notice:
     """Return a `script_ended` that still informs, but on which no command deploys anything."""
     text = f"This notification is late, and a newer model may have been deployed since.\n{notice.text}"
-    return notice.model_copy(update={"exit_code": None, "output": None, "text": text})
+    return notice.model_copy(update={"exit_code": None, "output": None, "result": None, "text": text})
 
 
 def left_out(home: Home, job: JobView, earlier: str) -> Notice:

@@ -196,12 +196,12 @@ class Follower:
                 ended = Exit(1, str(error))
             # An operator's command passes no error on, and perhaps no code. Another start would be stopped again.
             if ended.code is not None and (mistake := last_stop(self._folder(job).path / RUN_FOLDER)):
-                ended = Exit(ended.code or 1, ended.error or str(error_for(mistake)))
+                ended = ended._replace(code=ended.code or 1, error=ended.error or str(error_for(mistake)))
             if not job.state.is_open:  # A script that ends earlier has not seen the result, whatever its code.
-                self._note_end(job, output, ended.code)
+                self._note_end(job, output, ended.code, ended.result)
         return ended
 
-    def _note_end(self, job: JobHandle, output: str, code: int | None) -> None:
+    def _note_end(self, job: JobHandle, output: str, code: int | None, result: Path | None) -> None:
         run = self._folder(job).path / RUN_FOLDER
         stage = read_stage(run)
         if stage is Stage.TRAINING and job.state is State.DONE and job.id != self._last_missed:
@@ -210,11 +210,12 @@ class Follower:
             write_stage(run, Stage.ENDED if code == 0 else Stage.SAVING)
         is_unsaved = code == 0 and stage in (Stage.TRAINING, Stage.REPEATING)
         mistake = last_stop(run)
-        ended = ScriptRun(output=output, exit_code=code, is_unsaved=is_unsaved, mistake=mistake.kind if mistake else "")
+        kind = mistake.kind if mistake else ""
+        ended = ScriptRun(output=output, result=str(result or ""), exit_code=code, is_unsaved=is_unsaved, mistake=kind)
         keep_run(self._consortium.file.home, job.id, ended)
 
     def _run(self, job: JobHandle) -> None:
-        code, error = self._run_script(job)
+        code, error, _ = self._run_script(job)
         ended = f"the script has ended with code {code}"
         if code == -signal.SIGKILL:
             ended = "the script was killed (code -9), as happens when memory runs out"
@@ -231,7 +232,9 @@ class Follower:
             turn = self._turn_of(job)
             turn.crashes = turn.crashes + 1 if turn.rounds == self._rounds(job) else 1
             turn.rounds = self._rounds(job)
-            if error or turn.crashes >= ATTEMPTS:
+            stop = last_stop(self._folder(job).path / RUN_FOLDER)
+            may_go_on = not error or (stop is not None and stop.kind == "left-early")  # as at the end of a time slot
+            if not may_go_on or turn.crashes >= ATTEMPTS:
                 self._pass_over(job, error or ended)
             else:
                 turn.retry_at = time.monotonic() + RETRY_SECONDS

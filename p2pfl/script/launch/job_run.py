@@ -1,6 +1,7 @@
 """Runs a member's script for one job as a child process, for a series and for `p2pfl run --follow`."""
 
 import os
+import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,6 +24,7 @@ from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
 from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
 from p2pfl.script.launch.child_process import CannotStart, call
+from p2pfl.script.launch.result_file import complete_output
 from p2pfl.script.member_seed import SEED
 from p2pfl.script.role import FOLDER, JOB, OUTPUT, SERIES_OUTPUT
 from p2pfl.script.runner import ERROR_FILE, LAUNCHER, Script, command_for, with_hash_seed
@@ -31,10 +33,17 @@ OUTPUTS = Path("runs")
 
 
 class Exit(NamedTuple):
-    """A script's exit code, which is None if it was stopped, and the error of p2pfl that has ended it, if any."""
+    """How a script has ended.
+
+    Attributes:
+        code: None if it was stopped.
+        error: the error of p2pfl that has ended it, if any.
+        result: the file with the job's result, if p2pfl has written one.
+    """
 
     code: int | None
     error: str
+    result: Path | None = None
 
 
 def remaining(jobs: Sequence[JobHandle]) -> list[JobHandle]:
@@ -116,10 +125,12 @@ def run_job(
     arguments: Sequence[str],
     tell: Callable[[str], None],
     gives_way: Callable[[], bool] = lambda: False,
+    output: Path | None = None,
 ) -> Exit:
     """Run the script until it ends, or stop it once its job has ended without a result, or `gives_way` says so.
 
-    Without a `script`, the `arguments` are the operator's whole command.
+    Without a `script`, the `arguments` are the operator's whole command. Once the job is done, its result is written
+    into `output`, by default the job's own folder.
 
     Raises:
         InvalidConfig: the output folder or a temporary one cannot be written.
@@ -132,14 +143,27 @@ def run_job(
         return False
 
     charter = job.terms().charter
-    output = output_of(job)
+    output = output or output_of(job)
     place = f", {charter.series.number} of {charter.series.size}" if charter.series else ""
     values = f": {parameters_text(charter.parameters)}" if charter.parameters else ""
     tell(f"job {job.id[:8]}{place}{values}; its output folder is {os.path.relpath(output)}")
     words, environment = filled(arguments, charter.parameters or {}, output)
     environment |= {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
     if script is None:
-        return _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
+        ended = _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
+    else:
+        ended = _run_script(command_for(script, words), environment | seed_variable(job.consortium, job.id), must_stop)
+    if ended.code is None:
+        return ended
+    result, error = complete_output(config, job, output, ended.code)
+    if result is not None:
+        tell(f"job {job.id[:8]}: its result is {os.path.relpath(result)}")
+    if error:
+        sys.stderr.write(f"error: {error}\n")
+    return Exit(1, error, result) if error else ended._replace(result=result)
+
+
+def _run_script(command: list[str], of_job: dict[str, str], must_stop: Callable[[], bool]) -> Exit:
     try:
         folder = tempfile.TemporaryDirectory(prefix="p2pfl-", ignore_cleanup_errors=True)
     except OSError as failure:
@@ -148,8 +172,8 @@ def run_job(
         ) from failure
     with folder as temporary:
         error = Path(temporary, "error")
-        environment |= {ERROR_FILE: str(error), LAUNCHER: str(os.getpid())} | seed_variable(job.consortium, job.id)
-        code = call(command_for(script, words), with_hash_seed(os.environ | environment), must_stop)
+        environment = os.environ | of_job | {ERROR_FILE: str(error), LAUNCHER: str(os.getpid())}
+        code = call(command, with_hash_seed(environment), must_stop)
         return Exit(code, error.read_text("utf-8") if error.exists() else "")
 
 

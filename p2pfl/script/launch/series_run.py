@@ -43,14 +43,15 @@ def run_series(
 
 
 def _has_unusable_result(job: JobHandle) -> bool:
+    """Return whether only this member's held-out rows have failed the script. The others would notice a halt."""
     stops = {each.kind for each in job.view().mistakes if each.outcome == "stopped"}
-    return bool(stops) and stops <= OF_RESULT
+    return bool(stops) and stops <= OF_RESULT | {"saves-worse"}
 
 
 def _run_job(
     config: Path, job: JobHandle, script: Script, arguments: Sequence[str], tell: Callable[[str], None]
 ) -> None:
-    code, _ = run_job(config, job, script, arguments, tell)
+    code = run_job(config, job, script, arguments, tell).code
     if remaining([job]):
         raise RoundFailed(
             f"the script has ended with code {code}, and job {job.id[:8]} still waits for it; run this command again, "

@@ -30,7 +30,7 @@ from p2pfl.node.disk.store import exclusive
 from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT
 from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
 from p2pfl.script.arguments import filled
-from p2pfl.script.launch import child_process, follow, job_run, series_run
+from p2pfl.script.launch import child_process, follow, job_run, result_file, series_run
 from p2pfl.script.links.job_choice import parameters_of
 from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.opening import folder_and_job
@@ -42,7 +42,7 @@ from tests.web.browser import Browser
 
 
 class Site:
-    """bank-b with a follower. `script` stands in for the script's process."""
+    """bank-b with a follower. `script` and `export` stand in for those processes."""
 
     def __init__(self, banks, trial):
         self.banks = banks
@@ -50,6 +50,7 @@ class Site:
         self.folder = banks.folders["bank-b"]
         self.bank = banks["bank-b"]
         self.script = Mock(return_value=1)
+        self.export = Mock(return_value="")
         self.said = []
         self.start("{param.lr}")
 
@@ -85,6 +86,7 @@ def site(banks, tmp_path, monkeypatch):
     monkeypatch.setattr(follow, "RETRY_SECONDS", 0)
     site = Site(banks, trial_in(tmp_path))
     monkeypatch.setattr(job_run, "call", site.script)
+    monkeypatch.setattr(result_file, "_export", site.export)
     return site
 
 
@@ -427,6 +429,37 @@ def test_a_stopped_script_is_not_started_again(site, running):
     site.script.side_effect = lambda *_: stop_with(running, "stale-copy") or 1
     site.advance()
     assert "--allow stale-copy" in running.view().passed_over
+
+
+def test_a_script_that_has_left_early_is_started_again(site, running):
+    site.script.side_effect = lambda *_: stop_with(running, "left-early") or 1
+    site.advance()
+    assert not running.view().passed_over
+    site.advance()
+    assert site.script.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("saved", "export_error", "code", "has_result"),
+    [(bytes(1000), "", 0, True), (b"", "", 1, True), (bytes(1000), "No space left on device", 1, False)],
+    ids=["whole", "the script's save has failed", "the export has failed"],
+)
+def test_the_code_is_0_only_if_the_files_of_the_model_are_whole(site, running, saved, export_error, code, has_result):
+    def script(*_):
+        site.banks.step("bank-b", running)
+        write_stage(run_folder(site, running), Stage.ENDED)
+        (job_run.output_of(running) / "model.pt").write_bytes(saved)
+        return 0
+
+    site.notices()
+    site.script.side_effect = script
+    site.export.return_value = export_error
+    site.advance()
+    notice = site.notices()["script_ended"]
+    result = job_run.output_of(running) / result_file.RESULT_FILE
+    assert (notice.exit_code, notice.result) == (code, str(result) if has_result else None)
+    assert ("not written whole" in notice.subject) == bool(code)
+    assert read_stage(run_folder(site, running)) is (Stage.SAVING if code else Stage.ENDED)
 
 
 def test_no_hook_deploys_an_untrained_result_even_if_a_launcher_hides_the_code(site, running, p2pfl):

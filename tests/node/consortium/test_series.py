@@ -30,7 +30,7 @@ from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.script import job_parameters
 from p2pfl.script.arguments import filled, numbers_in
-from p2pfl.script.launch import job_run, series_run
+from p2pfl.script.launch import job_run, result_file, series_run
 from p2pfl.trial.copies import ScriptFailed
 from p2pfl.trial.results import Result
 from tests.living import BANKS, make_consortium
@@ -253,6 +253,7 @@ def test_a_run_goes_on_after_divergence_and_stops_at_another_failure(banks, tria
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(job_run, "call", script)
+    monkeypatch.setattr(result_file, "_export", lambda *_: "")
     monkeypatch.setattr(
         Consortium, "peer", SimpleNamespace(is_serving=True, received={}, transfers={}, upgrade_notes=lambda *_: [])
     )

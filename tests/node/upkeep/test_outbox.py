@@ -20,7 +20,7 @@ from tests.docs.deploy_hook import hook_command
 
 
 def ended(job, **values):
-    values = {"event": "script_ended", "exit_code": 0, "output": job} | values
+    values = {"event": "script_ended", "exit_code": 0, "output": job, "result": f"{job}/result"} | values
     return Notice(member="ant", about=job, subject=f"job {job}", text="", **values)
 
 
@@ -130,13 +130,14 @@ def test_the_queue_of_an_earlier_release_is_sent_but_a_backups_deploys_nothing(r
 
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
-def test_the_manuals_hook_deploys_only_the_newest_result_of_a_training(tmp_path):
-    production = tmp_path / "in production" / "model.pt"
-    command = hook_command(production)
+@pytest.mark.parametrize(("takes_scripts_file", "name"), [(False, "result"), (True, "model.pt")])
+def test_the_manuals_hook_deploys_only_the_newest_result_of_a_training(tmp_path, takes_scripts_file, name):
+    production = tmp_path / "in production" / "model"
+    command = hook_command(production, takes_scripts_file=takes_scripts_file)
     for day, job in enumerate(("jan", "feb", "mar"), 1):
         (tmp_path / job).mkdir()
-        (tmp_path / job / "model.pt").write_text(job)
-        os.utime(tmp_path / job / "model.pt", (day * 86_400,) * 2)
+        (tmp_path / job / name).write_text(job)
+        os.utime(tmp_path / job / name, (day * 86_400,) * 2)
 
     def notify(job, **values):
         line = ended(job, **values).model_dump_json()
@@ -146,7 +147,7 @@ def test_the_manuals_hook_deploys_only_the_newest_result_of_a_training(tmp_path)
     assert notify("feb") == (0, "feb")
     assert notify("feb") == (0, "feb")
     assert notify("jan") == (1, "feb")  # A wrong clock looks the same, so `status` must name it.
-    assert notify("mar", is_evaluation=True) == (0, "feb")
+    assert notify("mar", is_evaluation=True, result=None) == (0, "feb")
     assert notify("mar", exit_code=1) == (0, "feb")
     assert notify("unsaved") == (1, "feb")
     assert notify("mar") == (0, "mar")
