@@ -7,6 +7,7 @@ A result is rejected if its main metric is worse than that of the best global mo
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from p2pfl.core.gain import Gain, gain_of
 from p2pfl.core.metrics import Mode, usual_mode, words_of
@@ -14,14 +15,21 @@ from p2pfl.core.metrics import Mode, usual_mode, words_of
 Metrics = Mapping[str, float]
 """A model's metrics by name, with `examples` if that is known."""
 
-MUCH_POINTS = 0.1
-"""Much, in a rate such as accuracy, and in R2."""
-MUCH_SHARE = 1 / 3
+
+class Much(NamedTuple):
+    """How large a drop must be: in `points` of a rate or R2, or as a `share` of another metric's larger value."""
+
+    points: float
+    share: float
+
+
+MUCH = Much(points=0.15, share=1 / 2)
+MUCH_IF_CONTINUED = Much(points=0.1, share=1 / 3)
+"""Honest new trainings overfit by more than continued ones fall back."""
 LOST_SHARE = 0.5
-"""Much, in any other metric: so much of the larger value, and so much of what the best model had learned."""
-FAR_POINTS = 0.15
+"""A metric without points must also give up this share of what the best model had learned."""
 ENOUGH_EXAMPLES = 100
-"""So many points are clear on so many examples, also in a metric that rests on the rarer class."""
+"""On so many, `MUCH.points` are clear, also in a metric that rests on the rarer class."""
 COLLAPSE = 0.5
 """A metric has collapsed if it has lost this share of its value."""
 LEAST_GAIN = 0.05
@@ -56,7 +64,7 @@ def judge(
         result: its metrics.
         best: those of the best global model that was trained; empty if there is none.
         modes: as `modes_of` returns them, the main metric's first.
-        untrained: those of a new training's initial model. It also gives a loss its scale.
+        untrained: those of a new training's initial model, which also give a loss its scale; None if it is continued.
         is_clear: the answer of a paired test on single rows, which takes the place of the test of chance.
     """
     gain = gain_of(best, result, modes, initial=untrained)
@@ -72,8 +80,8 @@ def judge(
         return None
     if is_clear is None:
         is_clear = gain.examples is None or gain.outcome == "loses"
-    is_far = _lost_points(gain) > FAR_POINTS and (gain.examples or 0) >= ENOUGH_EXAMPLES
-    is_rejected = is_far or (is_clear and is_much_worse(gain, untrained))
+    is_far = _lost_points(gain) > MUCH.points and (gain.examples or 0) >= ENOUGH_EXAMPLES
+    is_rejected = is_far or (is_clear and _is_much_worse(gain, untrained))
     return Judgment(gain, is_rejected, is_beside_untrained)
 
 
@@ -105,14 +113,15 @@ def has_improved(before: Metrics, after: Metrics, modes: Mapping[str, Mode]) -> 
     return False
 
 
-def is_much_worse(gain: Gain, untrained: Metrics | None = None) -> bool:
+def _is_much_worse(gain: Gain, untrained: Metrics | None = None) -> bool:
     """Return whether a drop is large, whatever chance may have done."""
+    much = MUCH if untrained else MUCH_IF_CONTINUED
     if _has_points(gain):
-        return _lost_points(gain) > MUCH_POINTS
+        return _lost_points(gain) > much.points
     start = (untrained or {}).get(gain.metric, math.nan)
     learned = gain.before - start if gain.mode == "max" else start - gain.before
     is_sliver = abs(gain.after - gain.before) <= LOST_SHARE * learned < math.inf  # as when a loss doubles near zero
-    return gain.size < -MUCH_SHARE and not is_sliver
+    return gain.size < -much.share and not is_sliver
 
 
 def _has_points(gain: Gain) -> bool:
@@ -124,7 +133,7 @@ def _lost_points(gain: Gain) -> float:
     """Return the drop in a rate or in R2, as a share of 100 points; 0 for other metrics."""
     if not _has_points(gain):
         return 0.0
-    return gain.before - gain.after if gain.full is None else -gain.size
+    return round(gain.before - gain.after if gain.full is None else -gain.size, 6)
 
 
 def _has_collapsed(gain: Gain) -> bool:

@@ -21,12 +21,13 @@ from p2pfl.core.text import counted, printable
 from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
+from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF
 from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.jobs.training.ending import REJECTED
+from p2pfl.node.jobs.training.own_result import judgment_of
 from p2pfl.node.jobs.training.participation import Figures
 from p2pfl.node.jobs.training.round_log import Facts, read_log
 from p2pfl.node.jobs.training.unfinished import may_have_average, write_unfinished
@@ -216,7 +217,12 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     run = trained.peer.home.run_path
     path = run / BEST_FILE
     monitor = trained.run.charter.training.monitor
-    if (run / OWN_BEST_FILE).exists() and monitor and REJECTED in trained.origin.get("warning", ""):
+    if (
+        monitor
+        and (run / OWN_BEST_FILE).exists()
+        and (judgment := judgment_of(read_figures(run)))
+        and judgment.is_rejected
+    ):
         path = run / OWN_BEST_FILE  # The best over all members is the rejected result itself.
         monitor = None
     about = metadata_in(path)

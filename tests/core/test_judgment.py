@@ -66,6 +66,12 @@ def test_an_untrained_model_wins_only_if_nothing_has_improved_or_the_main_metric
     assert is_rejected(result, untrained=untrained, examples=500) == expected
 
 
+@pytest.mark.parametrize(("best", "result"), [({"acc": 0.9}, {"acc": 0.78}), ({"loss": 0.5}, {"loss": 0.9})])
+def test_a_new_training_may_overfit_by_more_than_a_continued_one_may_fall_back(best, result):
+    assert is_rejected(result, best, examples=1000)
+    assert not is_rejected(result, best, {"acc": 0.5, "loss": 0.69}, examples=1000)
+
+
 @pytest.mark.parametrize(("loss", "expected"), [(0.05, False), (1.8, True)])
 def test_a_loss_must_give_up_much_of_what_was_learned(loss, expected):
     assert is_rejected({"loss": loss}, {"loss": 0.01}, {"loss": 2.3}) == expected

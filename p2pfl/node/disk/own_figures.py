@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.metrics import Mode
+from p2pfl.node.disk.script_notes import LateMetrics, read_note
 from p2pfl.node.disk.store import make_folder, replace_durably
 
 FIGURES_FILE = "own-metrics.json"
@@ -56,6 +57,8 @@ def read_figures(run: Path) -> OwnFigures:
         figures = OwnFigures(**json.loads((run / FIGURES_FILE).read_bytes()))
     with suppress(OSError, ValueError, TypeError, KeyError):  # 0.11.0 and earlier have noted this in another file.
         figures = replace(figures, continues=json.loads((run / "losses.json").read_bytes())["continues"])
+    if not figures.last and (late := read_note(run, LateMetrics)):
+        figures = replace(figures, last=late.metrics)
     return figures
 
 

@@ -71,8 +71,19 @@ class Pretrained:
     base: dict[str, tuple[str, str, str]] = field(default_factory=dict)
 
 
-Note = Length | Pretrained
-_FILES: dict[type, str] = {Length: "script-length.json", Pretrained: "pretrained.json"}
+@dataclass(frozen=True)
+class LateMetrics:
+    """The held-out metrics of a job's result, from a script that was away when its peer ended."""
+
+    metrics: dict[str, float]
+
+
+Note = Length | Pretrained | LateMetrics
+_FILES: dict[type, str] = {
+    Length: "script-length.json",
+    Pretrained: "pretrained.json",
+    LateMetrics: "late-metrics.json",
+}
 
 
 def write_note(folder: Path, note: Note) -> None:
@@ -84,7 +95,7 @@ def write_note(folder: Path, note: Note) -> None:
         write_atomic(folder / _FILES[type(note)], encoded(note), KEY_MODE)
 
 
-def read_note[Kind: (Length, Pretrained)](folder: Path, kind: type[Kind]) -> Kind | None:
+def read_note[Kind: (Length, Pretrained, LateMetrics)](folder: Path, kind: type[Kind]) -> Kind | None:
     """Return None if no script has left a valid one. Those of releases before 0.10.0 leave none."""
     with suppress(OSError, ValueError), (folder / _FILES[kind]).open("rb") as file:
         return TypeAdapter(kind).validate_json(file.read(MAX_BYTES))

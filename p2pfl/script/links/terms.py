@@ -34,6 +34,7 @@ class Terms:
         only_warns: whether the job has completed a round under a release before 0.11.0. No mistake then stops a
             script, since a correction amid the job may not fit what it has stored.
         fault: once the job is done, the fields of its `result_fault`; empty if it has none.
+        lacks_verdict: whether the job is done, and no script of this member has evaluated its result.
         is_continued: whether the job begins with the model of an earlier one.
         survey_text: the charter as JSON if the job is a survey. It then has no other terms, but for `person`.
         person: in a survey, the column that the member's dataset names as its persons.
@@ -49,6 +50,7 @@ class Terms:
     inputs: str = ""
     only_warns: bool = False
     fault: list[str] = field(default_factory=list)
+    lacks_verdict: bool = False
     is_continued: bool = False
     survey_text: str = ""
     person: str | None = None

@@ -15,6 +15,7 @@ from p2pfl.cli import app
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, FINISHED_FILE, MODEL_FILE, own_best_file
+from p2pfl.node.disk.script_notes import LateMetrics, write_note
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.jobs.training.best_average import WORSE_THAN_ALONE, OwnBest, judge_fetched
@@ -141,6 +142,19 @@ def test_a_chain_of_continued_jobs_is_judged_by_the_best_model_of_all(tmp_path, 
         problems.append(fault_of(peer) and fault_of(peer).problem)
     earlier = "on this member's held-out data, and the best model of the earlier jobs had 0.97"
     assert problems == [None, f"the result has accuracy 0.7 {earlier}", f"the result has accuracy 0.8 {earlier}", None]
+
+
+@pytest.mark.parametrize("has_missed_all", [False, True])
+def test_a_script_that_has_missed_the_end_gives_the_verdict_its_figures_afterwards(tmp_path, has_missed_all):
+    peer = scripted(tmp_path, rounds=2)
+    model = np.array([0.97], np.float32)
+    OwnBest(peer).see(1, model, peer.trainer.evaluate(model))
+    if has_missed_all:
+        peer = scripted(tmp_path / "next", rounds=2, charter="next")
+        carry_best(tmp_path, peer.home.run_path, peer.federation.charter, with_model=True)
+    assert fault_of(peer) is None
+    write_note(peer.home.run_path, LateMetrics({"accuracy": 0.7, "examples": 300}))
+    assert fault_of(peer).kind == "worse-result"
 
 
 def test_a_pretrained_model_stays_the_best_if_training_only_harms_it(tmp_path):

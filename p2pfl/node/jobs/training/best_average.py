@@ -214,7 +214,7 @@ class OwnBest:
         best = self._best
         if best is not None and self._is_untrained(best):
             changes["initial"] = best.metrics
-        elif best is not None:
+        elif best is not None and best.metrics:
             changes |= {"best": best.metrics, "best_rounds": None if best.is_carried else best.rounds}
         losses = [each for each in (figures.lowest_loss, seen.metrics.get("loss")) if each and math.isfinite(each)]
         changes |= {"modes": self._modes(seen.metrics) or figures.modes, "lowest_loss": min(losses, default=None)}

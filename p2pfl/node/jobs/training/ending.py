@@ -10,6 +10,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.text import counted, round_text
 from p2pfl.core.trace import TOO_FEW_TRAINED, Note, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.own_figures import note_figures, read_figures
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE, OWN_BEST_FILE, own_best_file
 from p2pfl.node.disk.start_file import first_file, metadata_in, write_over
 from p2pfl.node.disk.store import link, make_folder
@@ -74,6 +75,7 @@ def take_fetched(home: Home, initial: Path) -> None:
 
 def mark_unjudged(home: Home, reason: str) -> str:
     """Write into this member's model that its own data has not checked it, and return that warning."""
+    note_figures(home.run_path, last={})
     return add_to_model(home, NOT_JUDGED.format(reason=reason))
 
 
@@ -101,3 +103,6 @@ def carry_best(earlier_run: Path, run: Path, charter: Charter, *, with_model: bo
         if source is not None and not (run / name).exists():
             make_folder(run)
             link(source, run / name)
+    earlier = read_figures(earlier_run)
+    if best is not None and not read_figures(run).best:  # They stand in until a script evaluates that model anew.
+        note_figures(run, modes=earlier.modes, best=earlier.best, continues=True, is_judged=True)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.gain import Gain, gain_of, modes_of
-from p2pfl.core.judgment import FAR_POINTS, Judgment, has_improved, is_much_worse, judge
+from p2pfl.core.judgment import MUCH, Judgment, has_improved, judge
 from p2pfl.core.metrics import Mode, usual_mode
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
@@ -25,6 +25,8 @@ from p2pfl.node.disk.shared_values import Values, final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 
+OVERCONFIDENT = 0.25
+"""So much of the last loss is above the lowest one if a model gets a note on calibration. A guess."""
 BEHIND_FILE = "behind.json"
 FAR_SHARE = 0.5
 SLIVER = 0.1
@@ -91,7 +93,7 @@ def remark_on_result(run: Path, *, had_far_averages: bool) -> Remark | None:
     if judgment.gain.outcome == "loses" and not judgment.is_beside_untrained:
         return Remark(f"{decline_text(judgment, figures)}; p2pfl export --best writes that model", is_warning=False)
     loss = gain_of({"loss": figures.lowest_loss or math.nan}, last, {"loss": "min"})
-    if judgment.gain.metric != "loss" and loss is not None and is_much_worse(loss):
+    if judgment.gain.metric != "loss" and loss is not None and loss.size < -OVERCONFIDENT:
         return Remark(
             f"this member's held-out loss rose from {loss.before:.4g} to {loss.after:.4g} while its "
             f"{printable(judgment.gain.metric)} held; the model is overconfident, so calibrate its probabilities",
@@ -128,7 +130,7 @@ def note_standing(
         mine[EXAMPLES] = float(sent[EXAMPLES])
         others[EXAMPLES] = count
     gain = gain_of(others, mine, modes_of(results, charter.training.monitor, charter.training.mode))
-    if gain is None or gain.outcome != "loses" or gain.size > -(FAR_POINTS if gain.full else FAR_SHARE):
+    if gain is None or gain.outcome != "loses" or gain.size > -(MUCH.points if gain.full else FAR_SHARE):
         return
     # Near zero, twice the others' error is nothing beside what all have learned.
     initial = read_figures(run).initial.get(gain.metric) or 0
