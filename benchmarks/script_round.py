@@ -1,21 +1,15 @@
-"""What a script waits from one local round to the next, with real peers, checkpoints and default terms.
+"""What a script's round costs its peer, and what options add to it. `script_wait.py` measures the wait itself.
 
 Each figure comes from a trial, `p2pfl run`, of this same file. A local round is one cheap pass over the trained
 weights, and a round's time is the median over all members and all rounds but the first.
 
-* `weights`: four members, against gloo's all-reduce of the same tensors, which protects and stores nothing.
 * `base`: three members with an adapter, with and without a frozen base in bfloat16. Memory is from Linux's /proc.
 * `peak`: a peer's peaks with AdamW in `keep`, in copies of the trained weights. Memory is anonymous memory above that
   of a peer with a tiny model. The disk is the member's folder; files without a name are counted in a second figure.
 * `hash`: no trial, but a job of three members under `serve`, with a base by hash.
 * `auc`: three members with 65,000 weights and an AUC of 200 thresholds in each round, shared against kept local.
-* `release`: four members, in turn with the last release, which is built from git's history. FedAvg runs with a `plain`
-  model, and with a `real` one that has AdamW, shared moments and batch norm. The default outer step runs once, with
-  the latter. Its rounds differ, so this part takes the mean of rounds 2 to 7, and then the median of the repeats.
-* `wait`: as `release` with the `real` model and the default outer step, and with 2 s of training, which is a pause, as
-  it is for a CPU beside a GPU. The figure is what a round takes beyond that.
-* `outer`: as `release` with the `plain` model, `spectral` against FedAvg. After each `step()` the script validates,
-  which is a pause, too.
+* `outer`: four members, `spectral` against FedAvg. After each `step()` the script validates, which is a pause. Its
+  rounds differ, so this part takes the mean of rounds 2 to 7, and then the median of the repeats.
 """
 
 import argparse
@@ -37,7 +31,6 @@ from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from torch import nn
 
 import p2pfl
@@ -50,12 +43,9 @@ BASE_TENSORS = 32
 BASE_VALUE = 0.01
 VALIDATION_EXAMPLES = 1000
 STARTS_FILE = "starts.json"
-CPU_FILE = "cpu.json"
 COMPARED_ROUNDS = 8
 """Six are timed: two whole periods of `spectral`."""
-TRAINING_MS = 2000
 TARGETS = {
-    "over_gloo": 7.0,
     "over_no_base": 1.5,
     "bases_in_memory": 0.1,
     "bases_on_disk": 2.0,
@@ -64,15 +54,9 @@ TARGETS = {
     "copies_in_memory_16": 7,
     "copies_on_disk": 11,
     "hashed_base_bytes": 0,
-    # Nothing may have become slower or larger. The margins are guesses at the noise of a median of three.
-    "plain_over_release": 1.15,
-    "real_over_release": 1.15,
-    "plain_memory_over_release": 1.05,
-    "real_memory_over_release": 1.05,
     "spectral_over_fedavg": 1.4,
-    "wait_over_release": 0.5,
 }
-PARTS = ("weights", "base", "peak", "hash", "auc", "release", "wait", "outer")
+PARTS = ("base", "peak", "hash", "auc", "outer")
 
 
 def make_model(weights: int, base_bytes: int = 0) -> nn.Module:
@@ -116,43 +100,20 @@ def adam_with_state(model: nn.Module) -> torch.optim.AdamW:
     return optimizer
 
 
-def member_cpu_seconds(output: Path) -> float:
-    """Return the CPU time of this script and of its peer in a trial, given `federation.output`."""
-    copy = output.parent
-    peer = peers_in(copy.parent).get(copy.parent / "peers" / copy.name.replace("federated", "peer"))
-    ticks = [] if peer is None else (peer / "stat").read_text().rpartition(")")[2].split()[11:13]
-    return time.process_time() + sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-
-
-def compared_member(weights: int, is_real: int, validation_ms: int, training_ms: int) -> None:
-    """Be the script of `compared_trial`. Its updates have full rank, or the outer step would have little to do."""
+def validating_member(weights: int, validation_ms: int) -> None:
+    """Be the script of `validating_trial`. Its updates have full rank, or the outer step would have little to do."""
     model = make_model(weights)
     width = math.isqrt(weights // LAYERS)
     update = torch.randn(width, width) / 1000
-    states = []
-    optimizer = None
-    if is_real:
-        model["norms"] = nn.Sequential(*(nn.BatchNorm1d(width) for _ in range(LAYERS)))
-        optimizer = adam_with_state(model)
-        states = list(optimizer.state.values())
-    for state in states:
-        state["exp_avg_sq"].fill_(0.5)
-    starts, cpu = [], []
-    with p2pfl.join(model=model, keep=[optimizer]) as federation, torch.no_grad():
+    starts = []
+    with p2pfl.join(model=model) as federation, torch.no_grad():
         for _ in federation:
             starts.append(time.monotonic())
-            cpu.append(member_cpu_seconds(federation.output))
-            time.sleep(training_ms / 1000)
             for layer in model["trained"].children():
                 layer.get_parameter("weight").add_(update)
-            if is_real:
-                model["norms"](torch.randn(8, width))
-            for state in states:
-                state["step"] += 10  # as if the round had ten steps
-            if validation_ms and federation.step():
+            if federation.step():
                 time.sleep(validation_ms / 1000)
     (federation.output / STARTS_FILE).write_text(json.dumps(starts))
-    (federation.output / CPU_FILE).write_text(json.dumps(cpu))
 
 
 def member(weights: int, base_bytes: int, evaluates: int, keeps_adam: int) -> None:
@@ -169,31 +130,10 @@ def member(weights: int, base_bytes: int, evaluates: int, keeps_adam: int) -> No
     (federation.output / STARTS_FILE).write_text(json.dumps(starts))
 
 
-def gloo_member(rank: int, folder: Path, weights: int, rounds: int) -> None:
-    """Be one of four ranks that average with all-reduce."""
-    dist.init_process_group("gloo", init_method=(folder / "store").as_uri(), rank=rank, world_size=4)
-    model = make_model(weights)
-    starts: list[float] = []
-    for _ in range(rounds):
-        local_round(model, starts)
-        for parameter in model.parameters():
-            dist.all_reduce(parameter.data)
-            parameter.data /= 4
-    (folder / f"{rank}.json").write_text(json.dumps(starts))
-    dist.destroy_process_group()
-
-
 def round_seconds(folder: Path, pattern: str, average: Callable[..., float] = statistics.median) -> float:
     """Return the average time between the starts in some files."""
     series = [json.loads(path.read_text())[1:] for path in folder.glob(pattern)]
     return average(later - earlier for starts in series for earlier, later in pairwise(starts))
-
-
-def gloo_seconds(weights: int, rounds: int) -> float:
-    """Return the time of a round with all-reduce."""
-    with tempfile.TemporaryDirectory() as name:
-        torch.multiprocessing.spawn(gloo_member, (Path(name), weights, rounds), nprocs=4)
-        return round_seconds(Path(name), "*.json")
 
 
 def peers_in(folder: Path) -> dict[Path, Path]:
@@ -267,86 +207,24 @@ def trial(
     }
 
 
-def compared_trial(
-    weights: int,
-    model: str,
-    algorithm: str,
-    environment: dict[str, str] | None = None,
-    *,
-    validation_ms: int = 0,
-    training_ms: int = 0,
-) -> dict[str, float]:
-    """Run a trial; return a round's time, a member's CPU time in it, and the peak of a peer's memory."""
-    is_real = model == "real"
+def validating_trial(weights: int, algorithm: str, validation_ms: int) -> float:
+    """Run a trial; return a round's time."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name) / "trial"
         options = ["--peers", 4, "--rounds", COMPARED_ROUNDS, "--run", folder]
-        options += ["--set", f"training.algorithm={algorithm}"]
-        options += ["--set", f"training.share_moments={json.dumps(is_real)}"]
-        options += ["--", "--compared-member", weights, int(is_real), validation_ms, training_ms]
+        options += ["--set", f"training.algorithm={algorithm}", "--set", "training.share_moments=false"]
+        options += ["--", "--validating-member", weights, validation_ms]
         command = [sys.executable, "-m", "p2pfl", "run", __file__, *map(str, options)]
-        memory = 0
-        peers: dict[Path, Path] = {}
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment) as process:
-            while process.poll() is None:
-                time.sleep(0.02 if peers else 0.2)
-                with suppress(FileNotFoundError, ProcessLookupError):
-                    if len(peers) < 4:
-                        peers = peers_in(folder)
-                    memory = max([memory, *map(anonymous_bytes, peers.values())])
-        if process.returncode or not memory:
-            sys.exit("the trial has failed, or was too short to sample its peers")
-        return {
-            "seconds": round(round_seconds(folder, f"federated-*/**/{STARTS_FILE}", statistics.mean), 4),
-            "cpu_seconds": round(round_seconds(folder, f"federated-*/**/{CPU_FILE}", statistics.mean), 4),
-            "peer_bytes": memory,
-        }
-
-
-def beside_release(weights: int, repeats: int) -> dict[str, dict[str, float]]:
-    """Print the figures of each trial, and return their medians. The release and today's code take turns."""
-    from harness.earlier_release import LAST_RELEASE, environments  # noqa: PLC0415 - not on the path of a trial's scripts
-
-    runs = defaultdict(list)
-    with tempfile.TemporaryDirectory() as folder:
-        sources = environments(LAST_RELEASE, Path(folder))
-        today, release = sources["now"], sources["earlier"]
-        trials = [
-            ("plain_release", "plain", "fedavg", release),
-            ("plain", "plain", "fedavg", today),
-            ("real_release", "real", "fedavg", release),
-            ("real", "real", "fedavg", today),
-        ]
-        for name, model, algorithm, environment in [*repeats * trials, ("real_spectral", "real", "spectral", today)]:
-            runs[name].append(compared_trial(weights, model, algorithm, environment))
-            print(name, runs[name][-1], flush=True)
-    return _medians(runs)
-
-
-def waits_beside_release(weights: int, repeats: int) -> dict[str, dict[str, float]]:
-    """Like `beside_release`, for a script that trains. The seconds are those of a round without its training."""
-    from harness.earlier_release import LAST_RELEASE, environments  # noqa: PLC0415 - not on the path of a trial's scripts
-
-    runs = defaultdict(list)
-    with tempfile.TemporaryDirectory() as folder:
-        sources = environments(LAST_RELEASE, Path(folder))
-        for name, source in repeats * [("wait_release", "earlier"), ("wait", "now")]:
-            figures = compared_trial(weights, "real", "spectral", sources[source], training_ms=TRAINING_MS)
-            runs[name].append(figures | {"seconds": round(figures["seconds"] - TRAINING_MS / 1000, 4)})
-            print(name, runs[name][-1], flush=True)
-    return _medians(runs)
+        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+        return round(round_seconds(folder, f"federated-*/**/{STARTS_FILE}", statistics.mean), 4)
 
 
 def beside_fedavg(weights: int, repeats: int, validation_ms: int) -> dict[str, dict[str, float]]:
-    """Return the median figures of a script that validates, with FedAvg and with `spectral` in turn."""
+    """Return the median round of a script that validates, with FedAvg and with `spectral` in turn."""
     runs = defaultdict(list)
     for algorithm in repeats * ("fedavg", "spectral"):
-        runs[algorithm].append(compared_trial(weights, "plain", algorithm, validation_ms=validation_ms))
-    return _medians(runs)
-
-
-def _medians(runs: dict[str, list[dict[str, float]]]) -> dict[str, dict[str, float]]:
-    return {name: {key: statistics.median(run[key] for run in each) for key in each[0]} for name, each in runs.items()}
+        runs[algorithm].append(validating_trial(weights, algorithm, validation_ms))
+    return {algorithm: {"seconds": statistics.median(each)} for algorithm, each in runs.items()}
 
 
 def job_by_hash(base_bytes: int) -> dict[str, float]:
@@ -383,34 +261,28 @@ def parsed_options() -> argparse.Namespace:
     parser.add_argument("--millions", type=float, default=11, help="of trained weights")
     parser.add_argument("--gigabytes", type=float, default=1, help="of the frozen base")
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--adam", action="store_true", help="in the part weights, also store AdamW's state each round")
     parser.add_argument("--peers", type=int, default=4, help="in the part peak")
     parser.add_argument("--bits", type=int, choices=(32, 16), default=32, help="in the part peak")
     parser.add_argument("--algorithm", help="in the part peak, in place of the default")
-    parser.add_argument("--repeats", type=int, default=3, help="in the parts release, wait and outer")
-    parser.add_argument("--validation-ms", type=int, default=500, help="in the part outer; at least 1")
+    parser.add_argument("--repeats", type=int, default=3, help="in the part outer")
+    parser.add_argument("--validation-ms", type=int, default=500, help="in the part outer")
     parser.add_argument("--member", type=int, nargs=4, help=argparse.SUPPRESS)
-    parser.add_argument("--compared-member", type=int, nargs=4, help=argparse.SUPPRESS)
+    parser.add_argument("--validating-member", type=int, nargs=2, help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
 def main() -> None:
     """Measure the chosen parts."""
     options = parsed_options()
-    if options.compared_member:
-        compared_member(*options.compared_member)
+    if options.validating_member:
+        validating_member(*options.validating_member)
         return
     if options.member:
         member(*options.member)
         return
-    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    os.environ["OMP_NUM_THREADS"] = "1"
     figures = {}
     values = {}
-    if "weights" in options.parts:
-        weights = int(options.millions * 1e6)
-        figures["gloo"] = {"seconds": round(gloo_seconds(weights, options.rounds), 4)}
-        figures["weights"] = trial(4, options.rounds, weights, adam=options.adam)
-        values["over_gloo"] = figures["weights"]["seconds"] / figures["gloo"]["seconds"]
     if "base" in options.parts:
         size = int(options.gigabytes * 1e9)
         rounds = 3 * options.rounds  # These rounds are short.
@@ -441,15 +313,6 @@ def main() -> None:
         local = figures["local_auc"] = trial(3, 10 * options.rounds, ADAPTER_WEIGHTS, auc="local")
         shared = figures["shared_auc"] = trial(3, 10 * options.rounds, ADAPTER_WEIGHTS, auc="shared")
         values["added_by_auc"] = shared["seconds"] / local["seconds"] - 1
-    if "release" in options.parts:
-        figures |= beside_release(int(options.millions * 1e6), options.repeats)
-        for model in ("plain", "real"):
-            today, release = figures[model], figures[f"{model}_release"]
-            values[f"{model}_over_release"] = today["seconds"] / release["seconds"]
-            values[f"{model}_memory_over_release"] = today["peer_bytes"] / release["peer_bytes"]
-    if "wait" in options.parts:
-        figures |= waits_beside_release(int(options.millions * 1e6), options.repeats)
-        values["wait_over_release"] = figures["wait"]["seconds"] / figures["wait_release"]["seconds"]
     if "outer" in options.parts:
         figures |= beside_fedavg(int(options.millions * 1e6), options.repeats, options.validation_ms)
         values["spectral_over_fedavg"] = figures["spectral"]["seconds"] / figures["fedavg"]["seconds"]

@@ -45,6 +45,7 @@ TINY = {
     "script_mistakes": "--rounds 2 --every 50",
     "script_passing": "--megabytes 4 --rounds 2",
     "script_round": "--millions 0.5 --gigabytes 0.04 --rounds 8 --repeats 1",  # Only tensors over 1 MiB go by hash.
+    "script_wait": "--shapes small --mbits 0 --rounds 3 --training-seconds 0 --timeline",
     "secure_round": "--parameters 0.01 --rounds 2 --only 4_peers_aes_masked.*dropouts$",
     "sites": "--seeds 1 --rounds 1 --graph-rounds 1",
     "stable_compression": "--rounds 4",

@@ -55,6 +55,7 @@ NAMES = (
     "differing_sites",
     "survey",
     "script_passing",
+    "script_wait",
     "script_round",
     "script_mistakes",
     "own_statistics",
