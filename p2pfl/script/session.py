@@ -14,7 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
-from p2pfl.node.disk.script_notes import Note
+from p2pfl.node.disk.script_notes import LateMetrics, Note
 from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
@@ -283,8 +283,10 @@ class Session:
             self.position.begin_last_pass()
             yield from self._discarded_rounds(self.training.rounds - 1)
         self._end_private()
-        fault = self._link.terms().fault
         last_model = self.load_result()
+        if self._link.terms().lacks_verdict and self.evaluation.is_on:
+            self.store_note(LateMetrics(self.evaluation.evaluate(EvaluateRequest(), "the job's result").metrics))
+        fault = self._link.terms().fault
         self._statistics.tell_trial(self.evaluation, self._load, last_model)
         self.weights.note_result()
         self.watch.end_loop()

@@ -13,6 +13,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
+from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, is_judged_with_own, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
 from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
@@ -129,6 +130,8 @@ class PeerLink:
         terms = read_terms(home.charter_path)
         fault = result_fault(home.run_path, terms.charter) if self._is_done else None
         fields = [] if fault is None else [fault.kind, fault.problem, fault.advice]
+        figures = read_figures(home.run_path)
+        terms = replace(terms, lacks_verdict=self._is_done and bool(figures.modes) and not figures.last)
         is_continued = isinstance(self._peer, JobPeer) and self._peer.is_continued
         return replace(terms, only_warns=_has_earlier_rounds(home.run_path), fault=fields, is_continued=is_continued)
 
