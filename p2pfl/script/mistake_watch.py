@@ -37,7 +37,7 @@ from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import FOLDER, own_output, own_role
-from p2pfl.script.stops import fail_at_exit, standing, stop
+from p2pfl.script.stops import fail_at_exit, fail_unless_rejoined, standing, stop
 from p2pfl.script.warning import Mistake, some, warn, warn_of_data
 
 if TYPE_CHECKING:
@@ -52,8 +52,7 @@ NEVER_CHANGED = Mistake(
 )
 LEFT_EARLY = Mistake(
     "left-early",
-    "the script has left the loop in {round} of {rounds}, so that round's update is not sent, and its model is not "
-    "the final global one",
+    "the script has left the loop {place}, so its model is not the final global one",
     "the others go on without this member, or wait for it if too few remain; start the script again, and let it run "
     "until federation.is_finished; in place of a break, use training.patience to stop all members together",
 )
@@ -303,7 +302,6 @@ class MistakeWatch:
         """Note the end of a round, and give its answer the `most_steps`."""
         steps = step_counter(self._weights.model, self._trained) - self._steps_before
         answer.most_steps = steps if steps >= _FEWEST_STEPS else None
-        self._open_round = None
         if self.end_check is not None:
             self.end_check.end_round()
         untrained = {*self._terms.buffers, *answer.untrained}
@@ -337,17 +335,21 @@ class MistakeWatch:
         if self._folder.shared == Path.cwd():
             self._warn(SHARED_OUTPUT.format(path=Path.cwd()))
 
-    def leave(self, *, has_failed: bool) -> None:
-        """Note that the script leaves `join`."""
+    def leave(self, *, has_failed: bool, is_waiting: bool) -> None:
+        """Note that the script leaves `join`, perhaps while it `is_waiting` for a round."""
         self._folder.release()
         if self.end_check is not None:
             self.end_check.close(has_failed=has_failed)
-        if has_failed or not self._is_first_rank or self._has_trainer or self._has_ended:
+        if not self._is_first_rank or self._has_ended or standing.stopped_by:
             return
-        if self._open_round is not None:
-            rounds = self._terms.charter.training.rounds
-            fail_at_exit(LEFT_EARLY.format(round=round_text(self._open_round), rounds=rounds))
-        elif self._own is not None and differing_keys(self._own, self._samples()):
+        may_join_again = has_failed or self._has_trainer
+        if self._open_round is not None or is_waiting:
+            place = "before its first round"
+            if self._open_round is not None:
+                place = f"in {round_text(self._open_round)} of {self._terms.charter.training.rounds}"
+            fail = fail_unless_rejoined if may_join_again else fail_at_exit
+            fail(LEFT_EARLY.format(place=place))
+        elif not may_join_again and self._own is not None and differing_keys(self._own, self._samples()):
             fail_at_exit(NO_LOOP)
 
     def _samples(self) -> Samples:

@@ -97,6 +97,7 @@ class Session:
         self._has_summed = has_summed
         self.total_steps = total_steps
         self.has_started = False
+        self._is_waiting = False
         self._has_trainer = has_trainer
         self._length: tuple[int | None, int] = (None, 1)
         self.is_global = False
@@ -205,7 +206,9 @@ class Session:
 
     def next_round(self) -> int | None:
         """Send a round's update, and return the next round when the model has its weights; None after the last."""
+        self._is_waiting = True
         round = next(self._rounds, None)
+        self._is_waiting = False
         self.end_report.has_result = round is None
         self.end_report.check = self.watch.end_check
         return round
@@ -254,7 +257,7 @@ class Session:
             self._rounds.close()
             self._end_private()
             self.end_report.has_result &= not has_failed
-            self.watch.leave(has_failed=has_failed)
+            self.watch.leave(has_failed=has_failed, is_waiting=self._is_waiting)
             standing.hides_rows = standing.is_joined = False
 
     def _all_rounds(self) -> Generator[int]:

@@ -47,6 +47,9 @@ standing = _Standing()
 _failures: dict[tuple[int, str], Mistake] = {}
 """By thread and job, what has made its last `join` end without a right model. A stop before `join` has no job."""
 os.register_at_fork(after_in_child=_failures.clear)
+_unfinished: dict[tuple[int, str], Mistake] = {}
+"""Likewise, what `fail_unless_rejoined` has got."""
+os.register_at_fork(after_in_child=_unfinished.clear)
 
 
 def begin_anew(job: str) -> None:
@@ -54,6 +57,7 @@ def begin_anew(job: str) -> None:
     standing.stopped_by, standing.job, standing.is_joined = None, job, True
     for each in ("", job):
         _failures.pop((threading.get_ident(), each), None)
+    _unfinished.pop((threading.get_ident(), job), None)
 
 
 def allow(*kinds: str) -> None:
@@ -111,6 +115,12 @@ def fail_at_exit(mistake: Mistake) -> None:
         warn(replace(mistake, outcome="stopped"))
 
 
+def fail_unless_rejoined(mistake: Mistake) -> None:
+    """Under `p2pfl run`, do `fail_at_exit` if the script catches the error that has ended its `join`, and just ends."""
+    if has_launcher():
+        _unfinished[threading.get_ident(), standing.job] = mistake
+
+
 def reject_result(mistake: Mistake) -> None:
     """Do `fail_at_exit` for the job's result. A trial's copy only records it, so that the report can follow."""
     if own_role() is None or mistake.kind in allowed_kinds():
@@ -132,7 +142,11 @@ def raise_failure() -> None:
 
 @atexit.register  # before the checks that import this module, and so it runs after them
 def _fail() -> None:
-    if _failures and getattr(sys, "last_value", None) is None:  # An uncaught error has set the code already.
+    if getattr(sys, "last_value", None) is not None:  # An uncaught error has set the code already.
+        return
+    if _unfinished and not _failures:
+        fail_at_exit(_unfinished.popitem()[1])
+    if _failures:
         sys.excepthook(ScriptStopped, error_for(_failures.popitem()[1]), None)
         # Python ignores what an exit handler raises. This one of C runs after Python has closed the script's files.
         library = ctypes.CDLL(None)
