@@ -1,11 +1,15 @@
 """Allocating and scanning large arrays, where the speed of memory decides. Knows nothing of what they hold."""
 
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from p2pfl.core.cores import over_parts, parts_for
 
 HUGE_PAGE = 2 << 20
 """Bytes of a huge page of Linux on x86-64 and on most ARM systems."""
@@ -33,7 +37,28 @@ def empty_bytes(size: int) -> NDArray[np.uint8]:
 
 def joined(*vectors: NDArray[np.float32]) -> NDArray[np.float32]:
     """Return a copy of some vectors, one after the other, in memory from `empty_bytes`."""
-    return np.concatenate(vectors, out=empty_bytes(4 * sum(map(len, vectors))).view(np.float32))
+    whole = empty_bytes(4 * sum(map(len, vectors))).view(np.float32)
+    start = 0
+    for vector in vectors:
+        copy_all([(whole[start : start + len(vector)], vector)])
+        start += len(vector)
+    return whole
+
+
+def copy_all(pairs: Sequence[tuple[NDArray[Any], NDArray[Any]]]) -> None:
+    """Copy into each target [n] its source [n]. Each core takes an equal share, however large single arrays are."""
+    ends = list(accumulate(len(target) for target, _ in pairs))
+
+    def copy(part: slice) -> None:
+        for index in range(bisect_right(ends, part.start), len(pairs)):
+            target, source = pairs[index]
+            start = ends[index] - len(target)
+            if start >= part.stop:
+                break
+            own = slice(max(part.start - start, 0), part.stop - start)
+            target[own] = source[own]
+
+    over_parts(copy, ends[-1] if ends else 0, parts_for(sum(target.nbytes for target, _ in pairs)))
 
 
 def extremes(values: NDArray[Any]) -> NDArray[Any]:

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.arrays import extremes
+from p2pfl.core.cores import over_parts, parts_for
 
 Array = NDArray[Any]
 LINE_BYTES = 64
@@ -145,7 +146,11 @@ def compiled(*values: Array) -> Loops | None:
 def magnitude(values: NDArray[np.float32]) -> np.float32:
     """Return the largest absolute value of `values` [n]; 0 if there is none, and NaN if any value is."""
     loops = compiled(values)
-    return np.float32(np.abs(extremes(values)).max() if loops is None else loops.magnitude(values))
+    if loops is None:
+        return np.float32(np.abs(extremes(values)).max())
+    if (parts := parts_for(values.nbytes)) == 1:
+        return np.float32(loops.magnitude(values))
+    return np.float32(np.max(over_parts(lambda part: loops.magnitude(values[part]), len(values), parts)))
 
 
 def aligned(rows: int, columns: int, word: np.dtype[Any]) -> Array:
@@ -160,6 +165,17 @@ def aligned(rows: int, columns: int, word: np.dtype[Any]) -> Array:
 
 def add_words(total: Array, parts: list[tuple[int, Array]]) -> None:
     """Add parts, each +1 or -1 and words like those of `total`, to these contiguous unsigned words of any size."""
+
+    def add(place: slice) -> None:
+        _add_words(total[place], [(sign, words[place]) for sign, words in parts])
+
+    if (shares := parts_for(total.nbytes)) == 1:
+        _add_words(total, parts)
+    else:
+        over_parts(add, len(total), shares)
+
+
+def _add_words(total: Array, parts: list[tuple[int, Array]]) -> None:
     if _COMPILED is not None and total.itemsize == 4:
         for first in range(0, len(parts), PARTS):
             _COMPILED.add(total, *parts[first : first + PARTS])

@@ -15,6 +15,7 @@ import numpy as np
 from blake3 import blake3
 
 from p2pfl.core.arrays import empty_bytes
+from p2pfl.core.cores import over_parts, parts_for
 from p2pfl.core.machine import Payload, Vector
 from p2pfl.crypto.loops import compiled
 from p2pfl.crypto.masking.sum_header import (
@@ -33,6 +34,8 @@ COMMITTED_BYTES = 1 << 16
 """The size of the blocks that a commitment hashes, so that single blocks of a chunk can be checked."""
 _CACHED_BYTES = 4 * COMMITTED_BYTES
 """How many bytes `digest` loads ahead at a time. So many stay in a core's second-level cache."""
+_HASHING_CORES = 4
+"""Each block takes the interpreter lock, so further threads would mostly wait for it. A guess."""
 _BLOCK = 1 << 16
 """How many values `averaged` holds in float64 at a time."""
 
@@ -120,14 +123,20 @@ def digest(chunk: Payload) -> bytes:
     is safe: the data is not secret, and only its signer chooses it.
     """
     view = chunk.data.cast("B")
-    blocks = []
+    begins = range(0, len(view), COMMITTED_BYTES)
     # The optional compiled extension can load bytes into the cache first, which makes hashing faster.
     loops = compiled() if len(view) > _CACHED_BYTES else None
-    for begin in range(0, len(view), COMMITTED_BYTES):
-        if loops is not None and begin % _CACHED_BYTES == 0:
-            loops.read_ahead(view[begin : begin + _CACHED_BYTES])
-        blocks.append(blake3(view[begin : begin + COMMITTED_BYTES]).digest())
-    return blake3(b"".join(blocks), derive_key_context="p2pfl 1 chunk of blocks").digest()
+
+    def hashes_of(part: slice) -> bytes:
+        blocks = []
+        for begin in begins[part]:
+            if loops is not None and begin % _CACHED_BYTES == 0:
+                loops.read_ahead(view[begin : begin + _CACHED_BYTES])
+            blocks.append(blake3(view[begin : begin + COMMITTED_BYTES]).digest())
+        return b"".join(blocks)
+
+    hashes = over_parts(hashes_of, len(begins), min(_HASHING_CORES, parts_for(len(view))))
+    return blake3(b"".join(hashes), derive_key_context="p2pfl 1 chunk of blocks").digest()
 
 
 def sane_digest(chunk: Vector, min_weight: int) -> bytes | None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pfl.core.arrays import empty_bytes
+from p2pfl.core.cores import parts_for, run_all
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Bytes
 from p2pfl.core.privacy import Noise
@@ -94,7 +95,7 @@ class MaskTerms:
 def masked_chunk(vector: MaskedVector, index: int) -> Bytes:
     """Return a masked chunk as it is sent, uint8 [size of the chunk]."""
     chunk = empty_bytes(vector.layout.chunk(index).size)
-    vector.block_into(index, 0, chunk.data)
+    vector.block_into(index, 0, chunk.data, run_all, parts_for(len(chunk)))
     return chunk
 
 
@@ -120,7 +121,7 @@ def sum_chunk(
     total = chunks[0] if chunks[0].flags.writeable else chunks[0].copy()
     view = total.data
     add_chunks(ring, view, [chunk.data for chunk in chunks[1:]])
-    unmask(terms.suite, layout, index, view, masks)
+    unmask(terms.suite, layout, index, view, masks, run_all, parts_for(len(total)))
     read_header(view, len(chunks), ring.members)  # only to raise if the header is impossible
     return total
 
@@ -152,7 +153,7 @@ def is_sum(
     """
     rest = result.copy()
     opposite_masks = [replace(mask, sign=-mask.sign) for mask in masks]
-    unmask(terms.suite, layout, index, rest.data, opposite_masks)
+    unmask(terms.suite, layout, index, rest.data, opposite_masks, run_all, parts_for(len(rest)))
     add_chunks(ring, rest.data, [chunk.data for chunk in chunks], sign=-1)
     if missing_digest:
         return digest(rest) == missing_digest

@@ -1,6 +1,6 @@
 """What an algorithm asks of its engine: training on local data (`LocalWork`), and averaging (`Request`)."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -46,6 +46,7 @@ class RoundContext:
         trained: the names of the shared tensors that an optimizer trains, so no buffers, EMA copies or personal layers.
         has_average: whether the peers hold the last round's average, even if it lacks their updates.
         clip_norm: the largest L2 norm of an update; 0 for no limit.
+        meanwhile: what the engine has to do before the local steps. An outer step in other threads leaves time for it.
     """
 
     round: int
@@ -54,6 +55,7 @@ class RoundContext:
     trained: Container[str]
     has_average: bool = False
     clip_norm: float = 0.0
+    meanwhile: Callable[[], None] | None = None
 
 
 class LocalWork(Protocol):

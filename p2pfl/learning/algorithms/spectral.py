@@ -7,14 +7,17 @@ update's strongest singular directions, so only the others are lengthened; see `
 The last fifth of the rounds is not extrapolated, because longer steps raise the noise of a model that has converged.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
 
 import torch
 from torch import Tensor
 
 from p2pfl.core.algorithm_traits import spectral_bound
 from p2pfl.core.arrays import joined
+from p2pfl.core.cores import Task, parts_for, run_all
 from p2pfl.core.terms.averaging import join_round
 from p2pfl.learning.algorithms.algorithm import Algorithm, State, fraction
 from p2pfl.learning.algorithms.diffusion import ExactDiffusion
@@ -80,10 +83,13 @@ class Spectral(Algorithm):
         if self.beta or max(gains) > 1:
             start = _copy_of(average)
             previous = state.get("previous", average)
-            for peer, (weights, old, new, last) in _trained(context, space, start, state["start"], average, previous):
+
+            def move(peer: int, weights: Tensor, old: Tensor, new: Tensor, last: Tensor) -> None:
                 extrapolate(weights, old, gains[peer])
                 if self.beta and has_update[peer]:
                     add_momentum(weights, new, old, (new - last).mul_(self.beta))
+
+            _on_cores(move, _trained(context, space, start, state["start"], average, previous), context.meanwhile)
             if context.clip_norm:
                 start = _within(start, average, (spectral_bound(self.options()) - 1) * context.clip_norm, space)
 
@@ -119,11 +125,30 @@ class SpectralDiffusion(ExactDiffusion):
         context = local.context
         sent = added.add_(trained)
         if _is_early(context):
-            for _, (weights, old) in _trained(context, space, sent, start):
-                extrapolate(weights, old, GAIN_ON_GRAPH)
+            tensors = _trained(context, space, sent, start)
+            _on_cores(lambda _, weights, old: extrapolate(weights, old, GAIN_ON_GRAPH), tensors)
         for _, _, (weights, own) in _tensors(space, sent, trained):
             weights.clamp_(*own.aminmax())
         return sent
+
+
+def _on_cores(
+    move: Callable[..., None], tensors: Iterable[tuple[int, list[Tensor]]], meanwhile: Task | None = None
+) -> None:
+    """Call `move` with each peer and its views of one tensor. A tensor stays in one thread, and so keeps its bits."""
+    largest_first = sorted(tensors, key=lambda each: -each[1][0].numel())
+    sizes = [views[0].numel() for _, views in largest_first]
+    threads = torch.get_num_threads()
+
+    def move_one(peer: int, views: list[Tensor]) -> None:
+        torch.set_num_threads(threads)  # Each thread has its own number, which decides how products are rounded.
+        move(peer, *views)
+
+    # A move needs two temporary copies of its tensor, and all together may take one copy of the model.
+    half = sum(sizes) / 2
+    fitting = sum(so_far <= half for so_far in accumulate(sizes))
+    most = min(fitting, parts_for(4 * sum(sizes)) // threads)
+    run_all([partial(move_one, *each) for each in largest_first], max(1, most), meanwhile)
 
 
 def _copy_of(flat: Tensor) -> Tensor:

@@ -79,6 +79,9 @@ class LocalSteps(ABC):
     def before_outer_step(self, average: Callable[[], Vector], round: int) -> None:
         """Note that `run` or `reset` comes next. Until `run` returns, `average` gives the model before the step."""
 
+    def prepare(self) -> None:
+        """Do what need not wait for the outer step. Without this call, `run` does that."""
+
     def gradient(self, start: Vector, round: int, *, again: bool) -> Stepped:
         """Leave in `model` the gradients over the next minibatch, or `again` over the last one. Only buffers move."""
         del start, round, again

@@ -328,6 +328,8 @@ class AlgorithmRounds(Rounds):
         drops_kept = self._steps_when_late and not mixed and not self._starts_from(vector, state)
         if self._algorithm.outer:
             self._steps.before_outer_step(lambda: self.model_after(vector, mixed=False), terms.round)
+            if not self._starts_ahead:  # Such an algorithm does it beside its step; see `RoundContext.meanwhile`.
+                self._steps.prepare()
         return replace(self._propose(state, terms), note=note, drops_kept=drops_kept)
 
     def _starts_from(self, vector: Vector, state: State) -> bool:
@@ -397,7 +399,15 @@ class AlgorithmRounds(Rounds):
     def _context(self, terms: RoundTerms) -> RoundContext:
         names = {name for name, _ in self._steps.model.named_parameters() if not self._algorithm.stays(name)}
         trained = names - self._steps.untrained
-        return RoundContext(terms.round, self._job_rounds, [terms.members], trained, terms.has_average, self._clip_norm)
+        return RoundContext(
+            terms.round,
+            self._job_rounds,
+            [terms.members],
+            trained,
+            terms.has_average,
+            self._clip_norm,
+            self._steps.prepare,
+        )
 
     def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
         """Return the vector to average. Zeros stand for a tracker that is not given."""

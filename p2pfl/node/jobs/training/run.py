@@ -33,6 +33,7 @@ from p2pfl.learning.tensors.tensor_codec import Encoding
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, save_model, share_the_rest
 from p2pfl.node.chunk_pool import reusing_chunks
+from p2pfl.node.core_pool import usable_cores, using_cores
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.count_file import keep_count
@@ -60,7 +61,7 @@ from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.script.account import SPENT
 from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.evaluation_interval import evaluation_interval
-from p2pfl.node.jobs.training.script.steps import kept_file_of, metrics_after, note_start
+from p2pfl.node.jobs.training.script.steps import before_steps, kept_file_of, metrics_after, note_start
 from p2pfl.node.jobs.training.script.task import link_of, saved_names
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
@@ -280,7 +281,7 @@ class _Run:
         # Large buffers are kept in a pool, until saving the model needs their memory. With 8 or 16 bits, peers sum the
         # changes of their models, and their memory peaks while these buffers are idle, so they get the smallest pool.
         sums_changes = self.peer.federation.charter.averaging.bits in (8, 16)
-        with reusing_chunks(0 if sums_changes else self.peer.initial.size):
+        with reusing_chunks(0 if sums_changes else self.peer.initial.size), using_cores(usable_cores()):
             ended = await self._take_part(dropped_out)
         if self.shared is not None and self.shared.close():
             ended = ended._replace(is_training=True)
@@ -600,7 +601,8 @@ class LocalTraining:
         if self._snapshots[-1].after_round < self._stored_round:  # No later checkpoint needs the older snapshot.
             self._snapshots = self._snapshots[-1:]
         members = self._members_with_me(round - 1)
-        events = self._evaluate(round, vector)
+        events: list[Event] = []
+        before_steps(self._trainer, lambda: events.extend(self._evaluate(round, vector)), self._traits)
         if self._pay is not None and not self._pay(round):
             if not self._reported_spent:
                 events.append(Note(SPENT))

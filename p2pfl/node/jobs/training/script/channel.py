@@ -27,6 +27,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pfl.core.arrays import copy_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.kept_file import KeptFile
@@ -235,8 +236,7 @@ class _SharedTensors:
 
     def write(self, tensors: Mapping[str, RawTensor], layout: Layout) -> None:
         """Copy tensors to their places."""
-        for name, place in layout.items():
-            self._memory[place["start"] : place["end"]] = tensors[name].data
+        copy_all([(self._memory[place["start"] : place["end"]], tensors[name].data) for name, place in layout.items()])
 
     def read(self, layout: Layout) -> dict[str, RawTensor]:
         """Return the tensors at these places, without a copy."""

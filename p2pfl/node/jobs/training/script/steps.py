@@ -5,7 +5,9 @@ few tensors that stay with the member, such as batch norm's counter.
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -28,6 +30,7 @@ from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.tensor_codec import encode
 from p2pfl.learning.trainers.movement import differ
 from p2pfl.learning.trainers.script_stopping import OWN_LOSS
+from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
 from p2pfl.node.disk.kept_file import KeptFile
@@ -52,6 +55,15 @@ def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, flo
     if isinstance(trainer.steps, ScriptSteps):
         trainer.steps.after_rounds = rounds
     return trainer.evaluate(model)
+
+
+def before_steps(trainer: Trainer, evaluate: Callable[[], None], traits: Traits) -> None:
+    """Call `evaluate` before the next local steps. A script evaluates while its peer computes their start."""
+    # With early stopping, the trainer itself needs the metrics first.
+    if isinstance(trainer.steps, ScriptSteps) and traits.starts_ahead and not isinstance(trainer, StoppingTrainer):
+        trainer.steps.due.append(evaluate)
+    else:
+        evaluate()
 
 
 def note_start(
@@ -121,6 +133,8 @@ class ScriptSteps(LocalSteps):
         self._average: Callable[[], Vector] | None = None
         """Returns the model before this round's outer step, also for a script that connects later in the round."""
         self._announced: tuple[Train, Vector] | None = None
+        self.due: deque[Callable[[], None]] = deque()
+        """What `prepare` has yet to ask of the script, in order."""
         self.global_averages = 0
         """How many global averages have had this member's update. Rounds that no longer matter count, too."""
         self.after_rounds: int | None = None
@@ -133,6 +147,14 @@ class ScriptSteps(LocalSteps):
     def before_outer_step(self, average: Callable[[], Vector], round: int) -> None:
         """Let a script that validates the average begin with that."""
         self._average = average
+        self.due.append(partial(self._announce_if_validating, average, round))
+
+    def prepare(self) -> None:
+        """See `LocalSteps.prepare`."""
+        while self.due:
+            self.due.popleft()()
+
+    def _announce_if_validating(self, average: Callable[[], Vector], round: int) -> None:
         link = self._link
         if link is not None and not self._is_spent and link.has_script() and link.validates:
             try:
@@ -143,12 +165,14 @@ class ScriptSteps(LocalSteps):
     def reset(self) -> None:
         """See `LocalSteps.reset`."""
         self._average = self._announced = None
+        self.due.clear()
         if self._link is not None:
             self._link.withdraw()
 
     def run(self, start: Vector, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> Stepped:
         """Let the script train. If it dies or is refused, wait for a new one to repeat the round."""
         del goes_on, steer
+        self.prepare()
         self._evaluated = None
         link = self._link
         if link is None:
