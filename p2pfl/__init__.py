@@ -1,5 +1,6 @@
 """Peer-to-peer, decentralized federated learning. docs/design/architecture.md has the layers of the package."""
 
+import sys
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -93,6 +94,10 @@ _HOMES = {
     "save_task": "p2pfl.learning.loading.notebook",
     "simulate": "p2pfl.lab.simulate",
 }
+
+
+if "multiprocessing.spawn" in sys.modules:  # A script's worker may fail before it reaches any of these names.
+    import_module("p2pfl.script.main_guard").watch_own_start()
 
 
 def __dir__() -> list[str]:

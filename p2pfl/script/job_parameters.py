@@ -11,6 +11,7 @@ from p2pfl.script.links.job_choice import job_to_join, parameters_of
 from p2pfl.script.links.opening import folder_and_job, open_link
 from p2pfl.script.links.remote.command import via
 from p2pfl.script.role import ALONE, TRIAL
+from p2pfl.script.workers import as_in_script
 
 _read: Parameters = {}
 """What `parameters` has last returned under each name."""
@@ -29,14 +30,16 @@ def parameters(folder: str | Path | None = None, *, job: str | None = None) -> d
     if TRIAL in os.environ or ALONE in os.environ:
         values = from_launcher("all")
     else:
-        folder, job = folder_and_job(folder, job, "p2pfl.parameters")
-        if via():
-            with open_link(folder, job) as link:
-                values = link.terms().parameters
-        else:
-            values = parameters_of(folder, job or job_to_join(folder))
+        values = as_in_script("parameters", lambda: _of_job(*folder_and_job(folder, job, "p2pfl.parameters")))
     _read.update(values)
     return dict(values)
+
+
+def _of_job(folder: Path, job: str | None) -> Parameters:
+    if via():
+        with open_link(folder, job) as link:
+            return link.terms().parameters
+    return parameters_of(folder, job or job_to_join(folder))
 
 
 def from_launcher(key: str) -> Parameters:

@@ -23,6 +23,7 @@ from p2pfl.script.links.link import KeepsNotes, Link
 from p2pfl.script.links.opening import folder_and_job
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.own_loop import Loop
+from p2pfl.script.main_guard import verify_is_script
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.model.description import description_of
 from p2pfl.script.model.pretrained import following_configuration, pretrained_of
@@ -155,6 +156,7 @@ def open_session(
 
     `tokenizer` and `has_trainer` are for a trainer's callback. The other arguments are those of `join`.
     """
+    verify_is_script()
     if model is None:
         raise InvalidConfig("p2pfl.join: the model is missing; write p2pfl.join(model=model)")
     weights = weights_of(model, kept_objects(keep))

@@ -9,6 +9,7 @@ from p2pfl.learning.partition import Indices, dirichlet, iid
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.trial.datasets import beginning_of_sequence, classes_of, length_of, select
 from p2pfl.script.warning import Mistake, warn
+from p2pfl.script.workers import note_call
 
 DEFAULT_ALPHA = 0.5
 """As in `p2pfl demo`."""
@@ -57,6 +58,7 @@ def partition(dataset: Any, *, labels: Any = None, shuffle: bool | None = None) 
     if role is None or role.site:
         _returned_lengths.add(count or 0)
         return dataset
+    note_call()
     if count is None:
         raise InvalidConfig(
             f"p2pfl.partition cannot split this {type(dataset).__name__}; give it a dataset with a "

@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from p2pfl.script.workers import is_repeating
+
 TRIAL = "P2PFL_TRIAL"
 """The environment variable with a copy's `Role`, as JSON."""
 OUTPUT = "P2PFL_OUTPUT"
@@ -105,7 +107,9 @@ class Role:
         return {TRIAL: json.dumps(asdict(self)), OUTPUT: str(self.output)}
 
     def tell(self, event: str, **values: Any) -> None:
-        """Report an event to the launcher."""
+        """Report an event to the launcher, unless a worker only repeats it."""
+        if is_repeating():
+            return
         with (self.folder / EVENTS_FILE).open("a") as file:
             file.write(json.dumps({"event": event, **values}) + "\n")
 
@@ -120,8 +124,8 @@ class Role:
         (self.folder / f".{gate}").touch()
 
     def is_open(self, gate: Gate) -> bool:
-        """Return whether the copy may pass a gate."""
-        return (self.folder / f".{gate}").exists()
+        """Return whether the copy may pass a gate. A worker repeats the script's beginning, when none was open."""
+        return not is_repeating() and (self.folder / f".{gate}").exists()
 
     def opened_at(self, gate: Gate) -> int:
         """Return when an open gate was opened, in nanoseconds by the file system's clock."""

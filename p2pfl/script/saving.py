@@ -10,6 +10,7 @@ from p2pfl.learning.tensors.raw_tensor import to_safetensors
 from p2pfl.script.arrays.holders import holder_of, tensors_in
 from p2pfl.script.frameworks import as_one_model
 from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.workers import is_repeating
 
 
 def save_model(model: Any, path: str | Path) -> None:
@@ -22,6 +23,8 @@ def save_model(model: Any, path: str | Path) -> None:
     Raises:
         InvalidConfig: the model is of no known kind, has a dtype that cannot be stored, or the file cannot be written.
     """
+    if is_repeating():  # A worker would overwrite the script's file with weights of its own.
+        return
     model = as_one_model(model)
     if is_torch_model(model):
         from p2pfl.script.model.modules import followers_in, unfrozen  # noqa: PLC0415 - imports torch

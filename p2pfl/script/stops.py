@@ -16,6 +16,7 @@ from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.script.role import own_role
 from p2pfl.script.stop_kinds import ALLOWABLE, OF_PRIVACY, WITHOUT_ROWS, verify_allowable
 from p2pfl.script.warning import record, warn, warn_of_data
+from p2pfl.script.workers import is_repeating
 
 ALLOWED_VARIABLE = "P2PFL_ALLOW"
 """The allowed kinds, separated by commas. In the environment, they reach further ranks and a trial's copies."""
@@ -86,6 +87,8 @@ def stop(mistake: Mistake) -> None:
     Raises:
         ScriptStopped: otherwise.
     """
+    if is_repeating():  # The script has got past this place.
+        return
     if standing.hides_rows and mistake.kind not in WITHOUT_ROWS:
         warn_of_data(mistake)
     elif mistake.kind in allowed_kinds():

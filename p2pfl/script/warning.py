@@ -18,6 +18,7 @@ from p2pfl.core.errors import problem_and_advice
 from p2pfl.node.disk.mistakes_file import Mistake as Mistake  # noqa: PLC0414 - detectors need only this module
 from p2pfl.node.disk.mistakes_file import has_room
 from p2pfl.script.role import own_role
+from p2pfl.script.workers import is_repeating
 
 OF_PEER = "peer"
 """In a trial, the kind of all that the peer has found."""
@@ -64,6 +65,8 @@ def show(text: str, caller: str = "p2pfl.join") -> None:
 
 def record(mistake: Mistake) -> None:
     """Hand a mistake to the trial, or to the job that this thread has joined last. Before the first job, it waits."""
+    if is_repeating():
+        return
     if (role := own_role()) is not None:
         role.tell("mistaken", mistake=asdict(mistake))
     elif _destination.store is not None:
@@ -91,7 +94,9 @@ def hold_records(reconnect: Callable[[], None]) -> None:
 
 
 def warn_at_script(text: str) -> None:
-    """Warn at the first caller outside p2pfl, without a record."""
+    """Warn at the first caller outside p2pfl, without a record. A worker does not repeat the script's warnings."""
+    if is_repeating():
+        return
     frame = inspect.currentframe()
     level = 1
     while frame is not None and frame.f_globals.get("__name__", "").startswith(("p2pfl.", "contextlib")):

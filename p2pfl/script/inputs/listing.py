@@ -33,6 +33,7 @@ from p2pfl.script.own_results import own_results
 from p2pfl.script.role import ALONE, Role
 from p2pfl.script.stops import allowed_kinds
 from p2pfl.script.warning import warn, warn_of_data
+from p2pfl.script.workers import Form, as_in_script, calling_lines, is_repeating
 
 if TYPE_CHECKING:
     from p2pfl.script.inputs.fitting import Fitting
@@ -112,8 +113,10 @@ class Listing:
     @classmethod
     def of_trial(cls, role: Role) -> "Listing":
         path = Path(role.trial, INPUTS_FILE)
-        content = read_limited(path) if path.exists() and not role.is_first else ""
-        further = trial_lists(Path(role.trial))
+        is_listed = path.exists() and not role.is_first
+        # Both files may have changed by the time that a worker starts.
+        content = as_in_script("inputs", lambda: read_limited(path).decode() if is_listed else "")
+        further = as_in_script("lists", lambda: trial_lists(Path(role.trial)))
         return cls(*_parsed(content), role.is_private, has_own_values=role.is_site_alone, role=role, further=further)
 
     @classmethod
@@ -159,7 +162,8 @@ class Listing:
             is_in_time = self.role is None or not self.role.is_open("join")
         else:
             is_in_time = any(each.name == self.names.upcoming(column) for each in self.unions)
-        return self.names.new(column, call) if is_in_time else self.names.of(column, call)
+        name = self.names.new(column, call) if is_in_time else self.names.of(column, call)
+        return as_in_script(("name", calling_lines()), lambda: name)  # A worker skips those under the main guard.
 
     def united(self, own: OwnList) -> list[Any]:
         """Return the result of `union`."""
@@ -169,7 +173,7 @@ class Listing:
         listed = next((each for each in self.unions if each.name == own.name), None)
         if listed is None and self._is_author:
             values, _, is_written = self.drafted_categories(own)
-            listed = ListedUnion(name=own.name, values=tuple(values), is_written=is_written)
+            listed = _as_drafted(ListedUnion(name=own.name, values=tuple(values), is_written=is_written))
             self._append(self.entries, [*self.unions, listed], own.caller)
         elif listed is None:
             raise InvalidConfig(
@@ -208,6 +212,7 @@ class Listing:
         return fitting.own_values(entry, warn_of_data if self.is_private else warn, is_fixed=self.is_fixed)
 
     def _appended(self, entry: ListedTransformer) -> ListedTransformer:
+        entry = _as_drafted(entry)
         self._append([*self.entries, entry], self.unions, CALLER)
         return entry
 
@@ -243,9 +248,12 @@ class Listing:
         """Return what the script gets without p2pfl. A trial gives `further` values only if it has failed so."""
         others = own.among(self.further) if own.is_strict else set()
         values = sorted({*own.values, *others} - {GAP})
+        has_gaps = GAP in own.rows or GAP in others
+        # A worker may have drawn other rows.
+        values, has_gaps = as_in_script(("categories", calling_lines()), lambda: (values, has_gaps))
         if self.role is not None or self.is_survey or ALONE in os.environ:
             own_results.add(frozenset(values))
-        return Categories(values, GAP in own.rows or GAP in others, own.is_written)
+        return Categories(values, has_gaps, own.is_written)
 
     def drafted_categories(self, own: OwnList) -> Categories:
         """Return what the job lists: the values that this script contributes, and the `further` ones."""
@@ -278,10 +286,17 @@ class Listing:
         inputs = parse_inputs(content, caller)
         if self.is_private:
             verify_public(inputs, caller)
-        write_atomic(Path(role.trial, INPUTS_FILE), content)
+        if not is_repeating():
+            write_atomic(Path(role.trial, INPUTS_FILE), content)
         role.tell("listed", sha256=sha256(content).hexdigest())
         self.entries = entries
         self.unions = unions
+
+
+def _as_drafted[Entry: (ListedTransformer, ListedUnion)](entry: Entry) -> Entry:
+    """Return a new entry of the list. A worker, which may have drawn other rows, gets the script's."""
+    form: Form[Entry] = Form(lambda each: each.model_dump_json().encode(), entry.model_validate_json)
+    return as_in_script(("entry", calling_lines()), lambda: entry, form)
 
 
 def _parsed(content: str | bytes) -> tuple[list[ListedTransformer], list[ListedUnion]]:

@@ -1,16 +1,20 @@
 """`p2pfl.secure_sum` and `p2pfl.fit`: exact totals over all members before the training, and what is fitted by them."""
 
+import json
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.inputs import Lists
-from p2pfl.node.jobs.training.script.values import Values, encode_values
+from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.inputs.listing import AFTER_JOIN, Listing, fittings_in, is_transformer
 from p2pfl.script.job_parameters import from_launcher, verify_received
@@ -22,9 +26,14 @@ from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
 from p2pfl.script.stops import standing
 from p2pfl.script.trial.link import trial_sum
 from p2pfl.script.warning import Mistake, hold_records, warn
+from p2pfl.script.workers import Form, as_in_script, note_call
 
 Member = Role | Path
 """For whom a script works: its role in a trial, or a member's resolved folder."""
+_TOTALS = Form(encode_values, decode_values)
+_TERMS: Form[Terms] = Form(
+    lambda terms: json.dumps(asdict(terms)).encode(), lambda content: TypeAdapter(Terms).validate_json(content)
+)
 
 
 @dataclass
@@ -161,6 +170,7 @@ def note_result(values: list[Any], folder: str | Path | None, job: str | None) -
 
 
 def _member_and_job(folder: str | Path | None, job: str | None, caller: str) -> tuple[Member, str | None]:
+    note_call()
     if (role := own_role()) is not None:
         return role, job
     folder, job = folder_and_job(folder, job, caller)
@@ -233,7 +243,7 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
         )
     if isinstance(member, Role):
         verify_received(from_launcher("all"), CALLER)
-        return trial_sum(member, own)
+        return as_in_script("totals", lambda: trial_sum(member, own), _TOTALS)
     with _link_for(member, job) as link:
         terms = _terms_of(link)
         verify_received(terms.parameters, CALLER)
@@ -241,24 +251,26 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
             return own
         if terms.inputs and member not in _listings:  # A later link would stop a waiting peer.
             _listings[member] = job, Listing.of_job(terms)
-        return link.secure_sum(own)
+        return as_in_script("totals", lambda: link().secure_sum(own), _TOTALS)
 
 
-def _terms_of(link: Link) -> Terms:
-    terms = link.terms()
+def _terms_of(link: Callable[[], Link]) -> Terms:
+    terms = as_in_script("terms", lambda: link().terms(), _TERMS)
     standing.only_warns = terms.only_warns
     return terms
 
 
 @contextmanager
-def _link_for(folder: Path, job: str | None) -> Iterator[Link]:
+def _link_for(folder: Path, job: str | None) -> Iterator[Callable[[], Link]]:
+    """Yield a function that returns the link, and opens it at its first call. A script's worker makes none."""
+
     def reconnect() -> None:
         with suppress(P2pflError, OSError), open_link(folder, job) as link:  # The script's error is the stop.
             link.terms()
         hold_records(reconnect)
 
-    with _opening(folder, job) as link:
-        yield link
+    with ExitStack() as cleanup:
+        yield cache(lambda: cleanup.enter_context(_opening(folder, job)))
     hold_records(reconnect)
 
 

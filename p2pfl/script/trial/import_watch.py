@@ -13,6 +13,7 @@ from typing import Any
 
 from p2pfl.script.libraries import is_beside_script, is_library
 from p2pfl.script.role import Role
+from p2pfl.script.workers import RECORD
 
 
 class ImportWatch:
@@ -51,7 +52,8 @@ class ImportWatch:
 def changed_variable(event: str, arguments: tuple[Any, ...]) -> str | None:
     """Return the environment variable that an audit event changes, unless that is part of a library's import."""
     if event in ("os.putenv", "os.unsetenv") and not _is_importing_library():
-        return os.fsdecode(arguments[0])
+        name = os.fsdecode(arguments[0])
+        return None if name == RECORD else name  # No library reads it.
     return None
 
 
