@@ -8,7 +8,6 @@ from tests.script_job import ROUNDS, SCRIPT, START, TARGETS, run_script_job
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-@pytest.mark.allow("model-unchanged")
 def test_a_warm_up_from_a_rate_of_0(tmp_path):
     code = SCRIPT.replace("0.1 *", "0.1 * min(round, 1) *")
     job, weights = run_script_job(tmp_path, {}, TARGETS, code=code)

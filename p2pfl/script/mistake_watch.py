@@ -25,23 +25,17 @@ from p2pfl.script.mistakes.samples import Samples, frozen_keys, sample, samples_
 from p2pfl.script.mistakes.schedule_length import ScheduleLengths
 from p2pfl.script.mistakes.shared_folder import SHARED_OUTPUT, WorkingFolder
 from p2pfl.script.mistakes.skipped_batches import NO_BATCH_LEFT, OTHER_ORDER, SHIFTED_END, SkipWatch, order_of
-from p2pfl.script.mistakes.unchanged import (
-    NO_LONGER_CHANGED,
-    UNCHANGED,
-    ZERO_RATE,
-    has_zero_rate,
-    is_unchanged,
-    may_pause,
-)
+from p2pfl.script.mistakes.unchanged import NEVER_TRAINED, NO_LONGER_CHANGED, UNCHANGED, ZERO_RATE, is_unchanged
 from p2pfl.script.mistakes.written_files import listen
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import FOLDER, own_output, own_role
-from p2pfl.script.stops import fail_at_exit, fail_unless_rejoined, standing, stop
+from p2pfl.script.stops import allowed_kinds, fail_at_exit, fail_unless_rejoined, standing, stop
 from p2pfl.script.warning import Mistake, some, warn, warn_of_data
 
 if TYPE_CHECKING:
     from p2pfl.script.mistakes.stale_copy import StaleCopyWatch
+    from p2pfl.script.optimizers.last_step import Step
     from p2pfl.script.torch_weights import TorchWeights
 
 NEVER_CHANGED = Mistake(
@@ -113,8 +107,10 @@ class MistakeWatch:
         self._never_changed = names
         self._rounds_with_change = 0
         self._steps_before = 0
-        self._has_had_round = False
-        self._began_with_zero_rate = False
+        self._has_idled = False
+        self._is_restored = False
+        """If so, it may have trained before its restart."""
+        self._last_step: Step | None = None
         self.end_check: EndCheck | None = None
         self._schedules = ScheduleLengths(())
         self._stale: StaleCopyWatch | None = None
@@ -189,7 +185,7 @@ class MistakeWatch:
 
     def note_restored(self) -> None:
         """Note that `keep` has got the states of this member's last round."""
-        self._has_had_round = True
+        self._is_restored = True
         self._schedules.note_restored()
 
     def note_request(self, request: Request, *, is_global: bool) -> None:
@@ -200,7 +196,6 @@ class MistakeWatch:
             self._tell_overwritten(own)
         if isinstance(request, Train):
             self._open_round = request.round
-            self._began_with_zero_rate = self._has_zero_rate()
             self._steps_before = step_counter(self._weights.model, self._trained)
             if self._copies is not None:
                 self._copies.begin_round(request.round)
@@ -230,7 +225,12 @@ class MistakeWatch:
     @contextmanager
     def round(self, round: int) -> Iterator[None]:
         """Watch a round's training."""
+        self._last_step = None
         with ExitStack() as watches:
+            if "torch" in sys.modules and not self._rounds_with_change:
+                from p2pfl.script.optimizers.state import after_each_step  # noqa: PLC0415 - imports torch
+
+                watches.enter_context(after_each_step(self._note_optimizer))
             if self._jumps is not None and self._outside is not None:
                 watches.enter_context(self._jumps.round(round, self._report))
                 watches.enter_context(self._outside.round(self._report, has_trainer=self._has_trainer))
@@ -280,7 +280,7 @@ class MistakeWatch:
                 watch.note_step()
 
     def end_part(self) -> None:
-        """Note that `federation.epoch` ends a round with batches. Raise `InvalidConfig` if they were only read."""
+        """Note that `federation.epoch` ends a round with batches."""
         if self._read_ahead is not None:
             self._read_ahead.end_round()
 
@@ -304,14 +304,13 @@ class MistakeWatch:
         answer.most_steps = steps if steps >= _FEWEST_STEPS else None
         if self.end_check is not None:
             self.end_check.end_round()
+        is_last = request.round == self._terms.charter.training.rounds - 1
         untrained = {*self._terms.buffers, *answer.untrained}
         if any(is_unchanged(given, answer.tensors, untrained) for given in (request.trained_from, request.tensors)):
-            self._warn_of_no_change(request.round)
+            self._judge_no_change(request.round, is_last=is_last)
         else:
             self._rounds_with_change += 1
             self._warn_of_replaced_arrays(request, answer)
-        self._has_had_round = True
-        is_last = request.round == self._terms.charter.training.rounds - 1
         if self._copies is not None and (mistake := self._copies.end_round(is_last=is_last)):
             self._warn(mistake)
         if self._stale is not None and (finding := self._stale.end_round(is_last=is_last)):
@@ -323,6 +322,12 @@ class MistakeWatch:
         self._has_ended = True
         if self.end_check is not None:
             self.end_check.note_result()
+        has_idled, self._has_idled = self._has_idled, False  # A trainer's callback comes here again.
+        was_allowed = allowed_kinds() & self._given & {UNCHANGED.kind, ZERO_RATE.kind}
+        if has_idled and not (self._rounds_with_change or self._is_restored or was_allowed):
+            # A failure would halt a series, which the others notice, and under DP a row could be its cause.
+            tell = warn_of_data if standing.hides_rows and self._terms.charter.series else fail_at_exit
+            tell(NEVER_TRAINED)
 
     def expect_no_training(self) -> None:
         """Note that the script makes rounds without training, and has been told so."""
@@ -382,15 +387,19 @@ class MistakeWatch:
         elif FOLDER in os.environ and self._terms.charter.training.rounds and differing_keys(own, given):
             sys.stderr.write(STARTS_FROM_JOB)
 
-    def _has_zero_rate(self) -> bool:
-        return has_zero_rate(self._weights.keep)
+    def _note_optimizer(self, optimizer: Any) -> None:
+        from p2pfl.script.optimizers.last_step import step_of  # noqa: PLC0415 - imports torch
 
-    def _warn_of_no_change(self, round: int) -> None:
-        if self._began_with_zero_rate == self._has_zero_rate():  # Otherwise a schedule only begins or ends at 0.
-            unchanged = NO_LONGER_CHANGED if self._rounds_with_change else UNCHANGED
-            mistake = ZERO_RATE if self._began_with_zero_rate else unchanged
-            is_certain = not self._has_had_round and not may_pause(self._weights.keep)
-            self._report(mistake.format(round=round_text(round)), is_certain)
+        self._last_step = step_of(optimizer, has_trainer=self._has_trainer) or self._last_step
+
+    def _judge_no_change(self, round: int, *, is_last: bool) -> None:
+        self._has_idled = True
+        if self._rounds_with_change:
+            if not is_last:  # Many a schedule ends at 0.
+                self._warn(NO_LONGER_CHANGED.format(round=round_text(round)))
+        elif self._last_step is not None and self._last_step.counts:
+            mistake = UNCHANGED if any(self._last_step.has_rate) else ZERO_RATE
+            self._report(mistake.format(round=round_text(round)))
 
     def _warn_of_replaced_arrays(self, request: Train, answer: TrainAnswer) -> None:
         if not isinstance(self._weights, ArrayWeights) or not self._weights.is_trained_in_place:

@@ -112,7 +112,6 @@ class Record:
     """Whether its last round has ended with a higher learning rate than any before."""
     names: dict[str, str] | None = None
     """By variable, the digests of a federated copy's classes, vocabularies and columns, once it has joined."""
-    has_changed_model: bool = False
     has_moments: bool = False
     """Whether a baseline trains with Adam, and the trial's terms would let it share the second moments."""
     start: Start = field(default_factory=Start)
@@ -323,8 +322,6 @@ class Copy:
                 record.has_momentum |= event["has_momentum"]
             case "predicted":
                 record.means = MeanOutputs(**event["means"])
-            case "changed":
-                record.has_changed_model = True
             case "app_partitioned":
                 record.partition_id_by = event["by"]
             case "wrote":

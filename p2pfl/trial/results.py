@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pfl.core.algorithm_traits import Traits
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import Gain
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.mistakes_file import Mistake
@@ -269,15 +269,6 @@ def missing_steps(centralized: Record, local: Sequence[Record]) -> str:
     if centralized.steps and (is_like_one_peer or centralized.steps + partial_batches < _FAIR_SHARE * together):
         return f"{centralized.steps} of {together} steps"
     return ""
-
-
-def verify_trained(federated: Sequence[Record]) -> None:
-    """Raise `RoundFailed` if no peer has changed its model in any round."""
-    if not any(record.has_changed_model for record in federated):
-        raise RoundFailed(
-            "no peer's model has changed in any round, so nothing was federated; check that the learning rate is above "
-            "0, and join the very model that is trained: if a trainer makes a copy, join that in its callback"
-        )
 
 
 def weighting_notes(federated: Sequence[Record]) -> list[str]:

@@ -80,7 +80,6 @@ from p2pfl.trial.results import (
     site_rows,
     start_warnings,
     verify_same_data,
-    verify_trained,
     weighting_notes,
     why_no_comparison,
 )
@@ -171,7 +170,6 @@ class Trial:
             without_dp = self._run_without_dp() if has_cost and self._records("centralized") else None
             without_noise = self._run_without_noise(baselines, constant) if has_cost else []
             self._run_federation(federation)
-        verify_trained(self._records("federated"))
         if own := [copy.role.peer for copy in self._started if copy.record.uses_own_statistics]:
             self._tell(
                 f"the federated figures and saved files of {', '.join(own)} are with own statistics of batch norm"

@@ -48,7 +48,7 @@ def test_a_trainer_that_trains_a_copy_is_reported_once(dtype):
 
     def train():
         backward(own := copy.deepcopy(model))
-        step(own.parameters())
+        torch.optim.SGD(own.parameters(), 0.02).step()
         model(INPUTS.to(dtype))  # changes the running means
 
     with pytest.warns(UserWarning, match="has not changed in round 1.*work on a copy") as caught:
@@ -58,7 +58,7 @@ def test_a_trainer_that_trains_a_copy_is_reported_once(dtype):
 
 def test_a_later_round_without_an_optimizer_step_is_not_blamed_on_a_copy():
     model = network()
-    is_due = iter((True, False))
+    is_due = iter((True, False, False))
 
     def train():
         backward(model)
@@ -66,7 +66,7 @@ def test_a_later_round_without_an_optimizer_step_is_not_blamed_on_a_copy():
             step(model.parameters())
 
     with pytest.warns(UserWarning, match="has not changed in round 2, although it did before.*accumulates"):
-        rounds_of(model, train, rounds=2)
+        rounds_of(model, train)
 
 
 def test_one_changed_value_is_a_change():

@@ -104,11 +104,6 @@ def test_the_steps_of_a_loop_without_batches_are_counted(changes, most_steps):
     assert peer.answers[0]["most_steps"] == most_steps
 
 
-def test_an_idle_member_reads_what_it_does_to_the_others():
-    with joined(network()) as federation, pytest.raises(ScriptStopped, match=r"shrinks the others'.*evaluation job"):
-        list(federation)
-
-
 @pytest.mark.parametrize(("error", "count"), [(None, 1), (SystemExit(0), 1), (SystemExit(1), 0), (KeyError(), 0)])
 def test_leaving_the_loop_without_an_error_warns(error, count):
     with (

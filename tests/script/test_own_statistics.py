@@ -77,8 +77,13 @@ def uploads(make, work=train, **options):
 
 def test_a_stopped_round_leaves_no_statistics_to_the_corrected_script():
     peer = KeepingStandIn(network(), 2)
+
+    def step_without_gradients(model):
+        model(1000 * BATCHES[0])
+        torch.optim.SGD(model.parameters(), 0.1).step()
+
     with pytest.raises(InvalidConfig, match="--allow model-unchanged"):
-        run(network(), peer, lambda model: model(1000 * BATCHES[0]), own_statistics=True)
+        run(network(), peer, step_without_gradients, own_statistics=True)
     peer.numbers = [1]  # The others have gone on.
     peer.tensors["0.weight"] = peer.tensors["0.weight"] + 1
     assert_close(run(network(), peer, own_statistics=True)[-1], alone(None, 1))

@@ -6,17 +6,14 @@ import sys
 
 import numpy as np
 import pytest
-import torch
 
-from p2pfl import Consortium, ScriptWarning, join, save_model
+from p2pfl import Consortium, ScriptWarning, save_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import MAX_CHARACTERS, MAX_OF_KIND, Mistake, add_mistake, read_mistakes
 from p2pfl.script import warning
 from p2pfl.script.links import peer_link
 from p2pfl.script.links.opening import open_link
-from p2pfl.script.stops import ScriptStopped
 from tests.living import BANKS, PATIENCE, Living, make_consortium
-from tests.script.stand_in import StandIn
 
 ODD = Mistake("odd", "round {round} is odd", "mend it")
 
@@ -39,18 +36,6 @@ def test_a_mistake_before_joining_waits_for_the_job(monkeypatch):
     recorded = []
     warning.record_with(recorded.append)
     assert recorded == [ODD.format(round=1)]
-
-
-def test_a_learning_rate_of_zero_is_not_blamed_on_a_copy():
-    model = torch.nn.Linear(1, 1)
-    keep = [torch.optim.SGD(model.parameters(), lr=0)]
-    peer = StandIn(model, 2, lambda _, trained: trained)
-    with (
-        peer.as_peer(),
-        pytest.raises(ScriptStopped, match="because the learning rate is 0"),
-        join("a", model, keep=keep) as federation,
-    ):
-        list(federation)
 
 
 def propose(folder):

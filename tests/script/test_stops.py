@@ -183,18 +183,6 @@ def test_a_short_schedule_stops_and_a_longer_one_is_not_undone_by_its_stored_sta
     assert len(peer.answers) == 8
 
 
-@pytest.mark.parametrize("is_listed", [True, False])
-def test_a_warm_up_from_zero_is_not_stopped(is_listed):
-    optimizer = torch.optim.SGD((model := network()).parameters(), 0.1)
-    schedule = lr_scheduler.LambdaLR(optimizer, lambda epoch: epoch / 2)
-    with peer_of(3).as_peer() as peer, pytest.warns(p2pfl.ScriptWarning, match="the learning rate is 0"):
-        for _ in (federation := p2pfl.join("a", model, keep=[optimizer, schedule] if is_listed else [])):
-            train(model, optimizer)
-            federation.step()
-            schedule.step()
-    assert len(peer.answers) == 3
-
-
 def test_without_a_launcher_the_end_of_the_loop_raises_what_is_wrong_with_the_result(monkeypatch):
     peer = peer_of(2)
     terms = replace(peer.terms(), fault=["untrained-result", "it is untrained", "train again"])

@@ -404,8 +404,7 @@ def test_all_ranks_of_hugging_face_learn_why_one_has_failed(tmp_path):
 
 @pytest.mark.long
 @with_library
-@pytest.mark.filterwarnings("ignore:.*beyond training.window", "ignore:.*model has not changed")
-@pytest.mark.allow("model-unchanged")
+@pytest.mark.filterwarnings("ignore:.*beyond training.window")
 @pytest.mark.parametrize("library", ["hugging face", "lightning"])
 def test_a_trainer_follows_the_window_and_stops_with_the_peer(tmp_path, library):
     start = lightning_module() if library == "lightning" else classifier(False)

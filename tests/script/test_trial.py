@@ -277,8 +277,6 @@ def test_the_norm_of_an_update_leaves_out_statistics_and_tied_names(become, tmp_
     link.exchange(Hello(None, False, {}), print)
     link.exchange(TrainAnswer(None, filled(4)), print)
     assert events(role, "trained")[0]["norm"] == 6
-    link.exchange(TrainAnswer(None, filled(1) | {"running_var": filled(4)["running_var"]}), print)
-    assert len(events(role, "changed")) == 1
 
 
 def test_a_baseline_sees_which_buffers_stay_as_they_are(become, tmp_path):

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.like_trial import names_trial, settings_like
 from p2pfl.script.role import EVENTS_FILE, Role
 from p2pfl.script.runner import command_for
@@ -23,7 +23,6 @@ from p2pfl.trial.results import (
     missing_steps,
     mistakes_of,
     verify_same_data,
-    verify_trained,
     weighting_notes,
     why_no_comparison,
 )
@@ -223,12 +222,6 @@ def test_the_row_of_a_short_centralized_baseline_says_so(centralized, each, text
     assert missing_steps(Record(steps=centralized, rounds=3), [Record(steps=each)] * 3) == text
     result = Result({"centralized": {1: {"x": 1}}}, 0, {}, (), remarks={"centralized": text})
     assert table_lines(result)[1].split() == ["centralized", "1.000", *text.split()]
-
-
-def test_a_trial_fails_unless_some_model_changes():
-    verify_trained([Record(), Record(has_changed_model=True)])
-    with pytest.raises(RoundFailed, match="nothing was federated"):
-        verify_trained([Record(), Record()])
 
 
 def test_a_flower_app_is_compared_unless_the_script_fixes_its_partition():

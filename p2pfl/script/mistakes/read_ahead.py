@@ -2,19 +2,15 @@
 
 import sys
 
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.warning import Mistake, warn
 
-_OUTSIDE = "put federation.epoch outside any prefetcher or list(), as in federation.epoch(prefetch(loader))"
-_UNTRAINED = (
-    f"federation.epoch has given a round's batches, and the model was not trained; {_OUTSIDE}, and train in place"
-)
 READS_AHEAD = Mistake(
     "reads-ahead",
-    "a batch was taken before the previous one was trained on, so rounds end too early, and a restart skips batches",
-    _OUTSIDE,
+    "a batch was taken before the previous one was trained on; unless that is a warm-up, rounds end too early, and a "
+    "restart skips batches",
+    "put federation.epoch outside any prefetcher or list(), as in federation.epoch(prefetch(loader))",
     caller="federation.epoch",
 )
 
@@ -35,14 +31,10 @@ class ReadAheadWatch:
             self._is_late = is_torch_model(self._weights.model) and not self._has_trained()
 
     def end_round(self) -> None:
-        """Raise `InvalidConfig` if the first round had no training."""
-        if self._has_judged:
-            return
-        if not self._has_trained():
-            raise InvalidConfig(_UNTRAINED)
-        self._has_judged = True
-        if self._is_late:
+        """Warn at the end of the first round, if its training was late or missing."""
+        if not self._has_judged and (self._is_late or not self._has_trained()):
             warn(READS_AHEAD)
+        self._has_judged = True
 
     def _has_trained(self) -> bool:
         return _autograd_nodes() != self._nodes or self._weights.marks(self._marks) != self._marks

@@ -36,7 +36,6 @@ from p2pfl.script.links.peer_link import open_link
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.links.terms import Terms, read_terms
 from p2pfl.script.mistakes.samples import arrays_of
-from p2pfl.script.mistakes.unchanged import is_unchanged
 from p2pfl.script.model.leaves import is_instance, is_torch_model
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.optimizers.round_steps import RoundSteps
@@ -143,10 +142,10 @@ class TrialLink:
         self._inner = inner
         terms = inner.terms()
         personal = [name for name in terms.shapes if is_personal(terms.charter, name)]
-        self._statistics = set(running_statistics(terms.buffers))
-        if self._statistics - {*personal, *terms.constants}:
+        statistics = set(running_statistics(terms.buffers))
+        if statistics - {*personal, *terms.constants}:
             role.tell("averages_batch_norm")
-        self._outside_norm = {*tied, *personal, *self._statistics}
+        self._outside_norm = {*tied, *personal, *statistics}
         self._request: Request | None = None
         self._requested_at = 0.0
         self._is_sketched = terms.charter.averaging.is_graph and role.mode != "centralized"
@@ -216,8 +215,6 @@ class TrialLink:
         if self._buffers.unchanged:
             self._buffers.see(answer.tensors)
             self._role.tell("watched", unchanged=self._buffers.unchanged)
-        if not is_unchanged(request.trained_from, answer.tensors, self._statistics):
-            self._role.tell("changed")
         if self._probed and answer.moments is not None and answer.moments.numbers().any():
             self._probed = []
             self._role.tell("has_moments")

@@ -479,7 +479,6 @@ def test_private_steps_stay_paid_through_a_lost_connection(pipes, tmp_path, monk
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.allow("model-unchanged")
 def test_mistakes_reach_the_peers_machine_until_the_link_closes(peer, model, monkeypatch):
     recorded = []
     monkeypatch.setattr(server, "record", recorded.append)
@@ -487,7 +486,7 @@ def test_mistakes_reach_the_peers_machine_until_the_link_closes(peer, model, mon
         for round in federation:
             if round == 1:
                 break
-    assert [each.kind for each in recorded][-2:] == ["model-unchanged", "left-early"]
+    assert [each.kind for each in recorded][-1] == "left-early"
 
 
 def test_a_cut_inside_an_epoch_loses_no_batch(peer, pipes, model):

@@ -254,7 +254,6 @@ def loop_over(batches_of):
         (lambda epoch: epoch(range(5), 2), "2 steps here, too few for 3 rounds.*--rounds 4", 0),
         (lambda epoch: epoch(enumerate(map(abs, range(6)))), "no len.*--rounds 2", 0),
         (lambda epoch: epoch(range(6), 0), "at least 1", 0),
-        (lambda epoch: list(epoch(range(6))), "outside any prefetcher", 0),
         (lambda epoch: in_thread(epoch(range(6))), "another thread", 0),
         (lambda epoch: islice(epoch(range(6)), 2), "remove the break", 0),
         (lambda epoch: chain(epoch(range(6)), epoch(range(6))), "second pass", 2),
@@ -267,9 +266,11 @@ def test_misuse_is_refused_and_sends_no_wrong_round(batches_of, error, sent):
     assert len(peer.answers) == sent
 
 
-def test_a_prefetcher_of_one_batch_is_named():
+@pytest.mark.filterwarnings("ignore:.*although it did before")
+@pytest.mark.parametrize("prefetch", [pairwise, list])
+def test_a_prefetcher_is_named(prefetch):
     with peer_of(6).as_peer(), pytest.warns(UserWarning, match="outside any prefetcher"):
-        loop_over(lambda epoch: pairwise(epoch(range(6))))
+        loop_over(lambda epoch: prefetch(epoch(range(6))))
 
 
 @pytest.mark.parametrize(
