@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.script.links.link import Resumable
-from p2pfl.script.mistakes.end_check import EndCheck, is_deployed
-from p2pfl.script.mistakes.written_files import NO_MODELS, entries_in
+from p2pfl.script.mistakes.end_check import EndCheck, Saved, is_deployed
+from p2pfl.script.mistakes.written_files import NO_MODELS
 from p2pfl.script.role import own_output
 from p2pfl.script.warning import Mistake, warn
 
@@ -19,7 +19,6 @@ STALE_FILES = Mistake(
     "the script has repeated the job's last step without saving the result, so its files are not the final ones",
     "save the model after the loop too, or write the result with p2pfl export",
 )
-_DEPTH = 4
 
 
 class EndReport:
@@ -42,43 +41,32 @@ class EndReport:
 
     def note_repeat(self) -> None:
         self.is_repeat = True
-        self._earlier_files = _output_files()
+        self._earlier_files = _deployed_files()
 
     def note_chosen(self, paths: Iterable[Path]) -> None:
-        """Note files or folders that a trainer replaces only by a better model. They may outlast the repeated step."""
+        """Note files that a trainer replaces only by a better model. They may outlast the repeated step."""
         chosen = {path.resolve() for path in paths}
-        self._earlier_files = {each for each in self._earlier_files if chosen.isdisjoint([each[0], *each[0].parents])}
+        self._earlier_files = {each for each in self._earlier_files if each[0] not in chosen}
 
     def send(self) -> None:
         """Report the end of a program that has had no uncaught error."""
         if self._link is None or not self.has_result:
             return
-        has_saved = None
-        if self.check is not None:
-            self.check.run()
-            if self.check.has_only_local:  # The corrected script repeats the last step, and saves the result.
-                return
-            if self.is_repeat or self.has_open_pass:
-                has_saved = self.check.has_saved_result
-        # The check knows neither a trainer's files, nor a remote script's earlier ones, nor every format.
-        if has_saved is None and self._earlier_files:
-            has_saved = not _output_files() <= self._earlier_files
-        # Files such as `best.pt` and `epoch-3.pt` are older on purpose, but `model.pt` is the one that gets deployed.
-        deployed = {each for each in self._earlier_files if is_deployed(each[0])}
-        if deployed and deployed & _output_files():
-            has_saved = False
-        if self.is_repeat and has_saved is False:
+        saved = Saved() if self.check is None else self.check.run()
+        if saved.is_wrong:  # The corrected script repeats the last step, and saves the result.
+            return
+        if self._earlier_files & _deployed_files() and not saved.is_accepted:
             warn(STALE_FILES)
-        elif has_saved or not self.has_open_pass:
+        elif not self.has_open_pass or saved.has_result or self.is_repeat:
             self._link.note_end()
 
 
-def _output_files() -> set[tuple[Path, int]]:
-    """Return the files in the job's own output folder that may have a model, each with the time of its last change."""
+def _deployed_files() -> set[tuple[Path, int]]:
+    """Return each `model.*` in the job's own output folder, with the time of its last change."""
     output = own_output()
     files = set()
-    for path in [] if output is None else entries_in({output: _DEPTH}):
+    for path in () if output is None else output.resolve().glob("model.*"):
         with suppress(OSError):
-            if path.is_file() and path.suffix not in NO_MODELS and "tfevents" not in path.name:
+            if is_deployed(path) and path.is_file() and path.suffix not in NO_MODELS:
                 files.add((path, path.stat().st_mtime_ns))
     return files

@@ -169,7 +169,7 @@ class MistakeWatch:
         listen()  # A trial's launcher needs a baseline's files too.
         is_baseline = (role := own_role()) is not None and role.mode != "federated"
         if self.end_check is None and self._is_first_rank and not is_baseline:
-            self.end_check = EndCheck(self._weights, self._averaged, checks_files=not self._has_trainer)
+            self.end_check = EndCheck(self._weights, self._averaged, terms, checks_files=not self._has_trainer)
             if self.end_check.has_restarted and (mistake := forgotten_best(self._weights.keep, self.end_check.written)):
                 self._warn(mistake)
         if self._own is not None:  # The script may have loaded weights since it joined.
@@ -205,6 +205,11 @@ class MistakeWatch:
             self.end_check.begin_round(request.round, is_global=is_global)
         else:
             self.end_check.note_evaluated()
+
+    def note_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Note what `evaluate=` has returned for the model, with `examples` if that is known."""
+        if self.end_check is not None:
+            self.end_check.note_metrics(metrics)
 
     def before_outer_step(self) -> None:
         """Note that the script goes on training. What it has copied until now is the average."""

@@ -328,6 +328,7 @@ class Session:
         if self.evaluation.is_on:  # `evaluate=` may be where the script saves.
             self.load_result()
             self.evaluation.evaluate(EvaluateRequest(), "the final model")
+            self.watch.note_metrics(self.evaluation.counted)
 
     def _discarded_rounds(self, first: int) -> Iterator[int]:
         """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""
@@ -392,6 +393,7 @@ class Session:
             else:
                 self.watch.note_request(request, is_global=self.is_global)
                 message = self._statistics.evaluate(self.evaluation, request, stage)
+                self.watch.note_metrics(self.evaluation.counted)
 
     def _train(self, request: Train) -> Generator[int, None, TrainAnswer]:
         """Yield the round, so that the user's loop trains, and return the answer."""

@@ -43,6 +43,7 @@ ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "place-lost",
     "rare-category",
     "saves-local",
+    "saves-worse",
     "shifted-pairs",
     "stale-copy",
     "stale-reference",

@@ -10,6 +10,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -188,8 +189,7 @@ def test_a_result_below_the_folder_of_a_temporary_file_excuses_no_local_weights(
     (check,) = end_check._due.values()
     with pytest.warns(p2pfl.ScriptWarning, match="model.pt .* local weights"):
         check_last_join()
-    assert check.has_only_local
-    assert not check.has_saved_result
+    assert check.run() == end_check.Saved(has_result=False, is_wrong=True)
 
 
 def test_removed_initial_fine_tuned_and_the_peers_files_are_no_mistake():
@@ -287,7 +287,9 @@ def test_a_join_that_goes_on_after_its_check_wraps_nothing_again():
 def test_a_check_that_replaces_an_unfinished_one_undoes_its_wrappers():
     before = safetensors.torch.serialize_file
     for _ in range(2):
-        end_check.EndCheck(weights_of(network(), []), ["weight"], checks_files=True).begin_round(0, is_global=True)
+        end_check.EndCheck(weights_of(network(), []), ["weight"], Mock(), checks_files=True).begin_round(
+            0, is_global=True
+        )
     check_last_join()
     assert safetensors.torch.serialize_file is before
 
@@ -295,7 +297,7 @@ def test_a_check_that_replaces_an_unfinished_one_undoes_its_wrappers():
 @pytest.mark.parametrize(("saved_in", "warning"), [(1, "has this member's local weights"), (None, None)])
 def test_a_file_is_recognized_after_thousands_of_rounds(saved_in, warning):
     model = network()
-    check = end_check.EndCheck(weights_of(model, []), ["weight"], checks_files=True)
+    check = end_check.EndCheck(weights_of(model, []), ["weight"], Mock(), checks_files=True)
     for round in range(2100):
         check.begin_round(round, is_global=True)
         train(model)

@@ -406,8 +406,7 @@ def test_copies_of_the_average_and_of_the_start_bring_no_warning(new_job):
             federation.step()
             state["best"].copy_(model.weight.detach())
             torch.save(model.state_dict(), f"average-{epoch}.pt")
-    federation._session.watch.end_check.run()
-    assert federation._session.watch.end_check.has_saved_result
+    assert federation._session.watch.end_check.run().has_result
 
 
 def test_a_script_that_goes_back_to_its_own_weights_after_step_is_stopped(new_job):

@@ -121,8 +121,6 @@ class HuggingFaceCallback(TrainerCallback):
         handler.callbacks = [_BeforeAll(), *_scripts_callbacks(handler), _AfterAll(self._rounds, trainer)]
         args.output_dir = str(trial_output() or self._rounds.unshared_folder(str(args.output_dir)))
         self._rounds.restore(stateful_parts(trainer), checkpoints_of(trainer), stateless_callbacks(trainer))
-        if args.save_strategy == "best":
-            self._rounds.note_chosen(checkpoints_of(trainer))
         self._logged_losses = []
         self._steps_since_log = 0
         self._has_restarted = self._rounds.steps.done > 0

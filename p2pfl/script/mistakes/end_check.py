@@ -14,15 +14,19 @@ import zipfile
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.gain import modes_of
+from p2pfl.core.judgment import judge
 from p2pfl.core.text import counted, printable, round_text
+from p2pfl.script.links.terms import Terms
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, are_among, excerpts_of, has_floats_named, is_telling
 from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
-from p2pfl.script.mistakes.saves_log import SavesLog
+from p2pfl.script.mistakes.saves_log import About, SavesLog
 from p2pfl.script.mistakes.written_files import MAX_PATHS, WrittenFiles, own_reads
 from p2pfl.script.model.leaves import is_torch_model
 from p2pfl.script.model.weights import Weights
@@ -42,6 +46,12 @@ SAVES_OTHER = Mistake(
     "{file} was saved inside the loop, and matches no global model, so it may differ between members",
     "change the weights only before federation.step(), also with optimizer.eval(), and put an EMA into model=; "
     "p2pfl export writes the job's result",
+)
+SAVES_WORSE = Mistake(
+    "saves-worse",
+    "{file} has an earlier global model, whose {metric} on this member's held-out data is {saved:.3g}, while the job's "
+    "result has {result:.3g}",
+    "save the model after the loop too, or deploy the result, which p2pfl export writes",
 )
 RESULT_NOT_SAVED = Mistake(
     "result-not-saved",
@@ -84,6 +94,21 @@ class _Model(NamedTuple):
     round: int
 
 
+@dataclass
+class Saved:
+    """What the script's files have.
+
+    Attributes:
+        has_result: whether one has the job's result; None if none has a known model.
+        is_wrong: whether only local weights are saved, or the deployed file has those, or a model that is rejected.
+        is_accepted: whether the deployed file has a global model that was judged beside the result, and has passed.
+    """
+
+    has_result: bool | None = None
+    is_wrong: bool = False
+    is_accepted: bool = False
+
+
 _due: dict[int, EndCheck] = {}
 """By thread, the check of its last `join`."""
 os.register_at_fork(after_in_child=_due.clear)
@@ -95,15 +120,15 @@ class EndCheck:
     Args:
         weights: the model.
         keys: its trained and averaged arrays, the largest first.
+        terms: the job's terms, by which models are judged.
         checks_files: False under a trainer, whose periodic checkpoints are local by design.
 
     Attributes:
         has_restarted: whether the script's log shows a file or a completed round from an earlier start.
-        has_saved_result: after `run`, whether a file has the job's result; None if no file has a known model.
-        has_only_local: after `run`, whether only local weights are saved, at all or in the file that is deployed.
     """
 
-    def __init__(self, weights: Weights, keys: Sequence[str], *, checks_files: bool) -> None:
+    def __init__(self, weights: Weights, keys: Sequence[str], terms: Terms, *, checks_files: bool) -> None:
+        self._terms = terms
         self._weights: Weights | None = weights
         # In `model={"model": model, "ema": ema}`, a file may have either part alone.
         largest_of_part = {key.partition(".")[0]: key for key in reversed(keys)}
@@ -117,14 +142,14 @@ class EndCheck:
         self._is_in_pass = False
         self._tensors: list[Any] | None = None
         self._models: dict[Excerpts, _Model] = {}
+        self._metrics: dict[Excerpts, Mapping[str, float]] = {}
         self._evaluated: list[Excerpts] = []
         self._start: Excerpts = frozenset()
         self._final: Excerpts | None = None
         self._round: int | None = None
         self._steps = 0
         self._has_result = False
-        self.has_saved_result: bool | None = None
-        self.has_only_local = False
+        self._saved = Saved()
         self._earlier_error = getattr(sys, "last_value", None)
         self.has_restarted = False
         self._log = SavesLog()
@@ -136,8 +161,9 @@ class EndCheck:
             for path, line, models in self._log.read():
                 if path is not None:
                     self._files.lines[path] = line
-                self.has_restarted |= path is not None or any(round for _, round in models.values())
-                self._models |= {excerpts: _Model(Kind(kind), round) for excerpts, (kind, round) in models.items()}
+                self.has_restarted |= path is not None or any(each.round for each in models.values())
+                self._models |= {excerpts: _Model(Kind(each.kind), each.round) for excerpts, each in models.items()}
+                self._metrics |= {excerpts: each.metrics for excerpts, each in models.items() if each.metrics}
         _due[threading.get_ident()] = self
 
     @property
@@ -149,6 +175,15 @@ class EndCheck:
         """Note a model that `evaluate=` gets, and may save. The next round tells whether it was global."""
         self._evaluated.append(self._loaded())
 
+    def note_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Note what `evaluate=` has returned for the present model."""
+        if not metrics or self._files is None:
+            return
+        excerpts = self._loaded()
+        self._metrics[excerpts] = dict(metrics)
+        if model := self._models.get(excerpts):  # Otherwise the next round logs it.
+            self._append(None, "", {excerpts: model})
+
     def begin_round(self, round: int, *, is_global: bool) -> None:
         self._round = round
         self._start = self._loaded()
@@ -158,7 +193,7 @@ class EndCheck:
         if self._files is not None:
             self._files.wrap()
             if model := self._unlogged.pop(self._start, None):  # A copy in `keep` may be saved only after a restart.
-                self._log.append(None, "", {self._start: model})
+                self._append(None, "", {self._start: model})
 
     def note_step(self) -> None:
         """Note the model after a step. The script may copy it now, and save the copy later."""
@@ -197,46 +232,52 @@ class EndCheck:
         if self._files is not None:
             self._files.stop()
 
-    def run(self) -> None:
+    def run(self) -> Saved:
         """Report once, unless the script has failed or left early."""
         self.stop()
         self._release()
         has_result, self._has_result = self._has_result, False
         if not has_result or getattr(sys, "last_value", None) is not self._earlier_error:
-            return
+            return self._saved
         with own_reads():  # In a trial, the search also opens the files that other copies have saved.
             mistake = None if self._files is None else self._mistake_in(self._files)
         if mistake:
-            report = fail_at_exit if self.has_only_local else warn
+            report = fail_at_exit if self._saved.is_wrong else warn
             report(mistake)
-        if self.has_saved_result is not False:  # Otherwise the next start must still recognize the earlier models.
+        # Otherwise the next start must still recognize the earlier models.
+        if self._saved.has_result is not False and not self._saved.is_wrong:
             self._log.remove()
         if self._final and (model := self._models.get(self._final)) and model.kind is Kind.LOCAL:
             warn(LOCAL_WEIGHTS.format(round=round_text(model.round)))
+        return self._saved
 
     def _mistake_in(self, files: WrittenFiles) -> Mistake | None:
         if not (sizes := files.existing()):
             return None
         holders: dict[Kind, list[str]] = {kind: [] for kind in Kind}
-        deployed: dict[str, Kind] = {}
+        deployed: list[tuple[bool, Kind, Excerpts, str]] = []
         earlier_bests: list[str] = []
         for path, excerpts in self._excerpts_in(sizes).items():
             with suppress(OSError):
                 if excerpts:
-                    _, kind = max((len(excerpts & each), model.kind) for each, model in self._models.items())
+                    model = max(self._models, key=lambda each: (len(excerpts & each), self._models[each].kind))
+                    kind = self._models[model].kind
                     holders[kind].append(_described(path, files.lines.get(path)))
-                    deployed |= {path.suffix: kind} if is_deployed(path) else {}
+                    if is_deployed(path):  # `model.pt` counts first: a `model.ckpt` beside it may serve restarts.
+                        deployed.append((path.suffix == ".pt", kind, model, holders[kind][-1]))
                     if kind is Kind.GLOBAL and "best" in path.name.lower():
                         earlier_bests.append(holders[kind][-1])
                 elif path in self._saved_in_loop and self._is_unknown_model(path, sizes[path]):
                     holders[Kind.OTHER].append(_described(path, files.lines.get(path)))
         if any(holders.values()):
-            self.has_saved_result = bool(holders[Kind.RESULT])
+            self._saved.has_result = bool(holders[Kind.RESULT])
         has_read_all = sum(sizes.values()) <= MAX_BYTES
+        _, deployed_kind, model, file = max(deployed, default=(False, None, Excerpts(), ""))
+        if deployed and (mistake := self._judge_deployed(model, file)):
+            return mistake
         if local := holders[Kind.LOCAL]:
-            # A `model.ckpt` beside the result may serve restarts.
-            self.has_only_local = deployed.get(".pt", max(deployed.values(), default=None)) is Kind.LOCAL
-            self.has_only_local |= has_read_all and not (holders[Kind.GLOBAL] or holders[Kind.RESULT])
+            may_have_global = holders[Kind.GLOBAL] or holders[Kind.RESULT] or not has_read_all
+            self._saved.is_wrong = deployed_kind is Kind.LOCAL or not may_have_global
             more = f", like {counted(len(local) - 1, 'other file')}" if local[1:] else ""
             return SAVES_LOCAL.format(file=local[0], more=more)
         if others := holders[Kind.OTHER]:
@@ -246,6 +287,24 @@ class EndCheck:
         if earlier_bests and (labels := sorted(f"{each!r:.40}" for each in set().union(*absent_labels.values()))):
             return BEST_OF_OWN_CLASSES.format(file=earlier_bests[0], labels=some(labels))
         return None
+
+    def _judge_deployed(self, model: Excerpts, file: str) -> Mistake | None:
+        """Judge the file's global model beside the result, if the script has evaluated both."""
+        saved, result = self._metrics.get(model), self._metrics.get(self._start)
+        if not saved or not result or self._models[model].kind is Kind.LOCAL:
+            return None
+        initial = next((each for each, known in self._models.items() if known.kind is Kind.INITIAL), Excerpts())
+        untrained = None if self._terms.is_continued else self._metrics.get(initial)
+        training = self._terms.charter.training
+        judgment = judge(saved, result, modes_of(result, training.monitor, training.mode), untrained=untrained)
+        if judgment is None or judgment.is_beside_untrained:
+            return None
+        if not judgment.is_rejected:
+            self._saved.is_accepted = True
+            return None
+        self._saved.is_wrong = True
+        gain = judgment.gain
+        return SAVES_WORSE.format(file=file, metric=printable(gain.metric), saved=gain.after, result=gain.before)
 
     def _excerpts_in(self, sizes: Mapping[Path, int]) -> dict[Path, Excerpts]:
         """Return the known excerpts in each file that can be read within `MAX_BYTES`."""
@@ -271,8 +330,11 @@ class EndCheck:
         if (self._round is not None or self._is_in_pass) and len(self._saved_in_loop) < MAX_PATHS:
             self._saved_in_loop.add(path)
         self._note_local()
-        self._log.append(path, line, self._unlogged)
+        self._append(path, line, self._unlogged)
         self._unlogged = {}
+
+    def _append(self, path: Path | None, line: str, models: Mapping[Excerpts, _Model]) -> None:
+        self._log.append(path, line, {each: About(*model, self._metrics.get(each)) for each, model in models.items()})
 
     def _note_local(self) -> None:
         if (self._round is None and not self._has_result) or _is_compiling():
@@ -298,6 +360,7 @@ class EndCheck:
                 oldest = next(iter(self._models))
                 del self._models[oldest]
                 self._unlogged.pop(oldest, None)
+                self._metrics.pop(oldest, None)
 
     def _loaded(self) -> Excerpts:
         # Keep torch's tensors: under FSDP, a `state_dict` amid a round at one rank could make the next step hang.

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
+from typing import NamedTuple
 
 from p2pfl.node.disk.run_files import SAVES_FILE
 from p2pfl.script.mistakes.excerpts import Excerpts
@@ -12,6 +13,14 @@ from p2pfl.script.mistakes.excerpts import Excerpts
 MAX_BYTES = 128 << 20
 """A log of this size has tens of thousands of models, and takes no more."""
 _path: ContextVar[Path | None] = ContextVar("saves_log", default=None)
+
+
+class About(NamedTuple):
+    """A model's kind and round, and its metrics if it was evaluated."""
+
+    kind: int
+    round: int
+    metrics: Mapping[str, float] | None = None
 
 
 @contextmanager
@@ -30,8 +39,8 @@ class SavesLog:
     def __init__(self) -> None:
         self._path = _path.get()
 
-    def append(self, file: Path | None, line: str, models: Mapping[Excerpts, tuple[int, int]]) -> None:
-        """Store a file, the script's line that writes it, and the kind and round of each model since the last call."""
+    def append(self, file: Path | None, line: str, models: Mapping[Excerpts, About]) -> None:
+        """Store a file, the script's line that writes it, and the models since the last call."""
         if self._path is None:
             return
         listed = [[[each.hex() for each in excerpts], *about] for excerpts, about in models.items()]
@@ -40,7 +49,7 @@ class SavesLog:
             if log.tell() < MAX_BYTES:
                 log.write("\n" + json.dumps([file and str(file), line, listed]))  # A crash may have cut the last line.
 
-    def read(self) -> Iterator[tuple[Path | None, str, dict[Excerpts, tuple[int, int]]]]:
+    def read(self) -> Iterator[tuple[Path | None, str, dict[Excerpts, About]]]:
         """Yield the arguments of each `append`."""
         if self._path is None:
             return
@@ -48,7 +57,7 @@ class SavesLog:
             for entry in log:
                 with suppress(TypeError, ValueError):
                     file, line, listed = json.loads(entry)
-                    models = {frozenset(map(bytes.fromhex, texts)): (kind, round) for texts, kind, round in listed}
+                    models = {frozenset(map(bytes.fromhex, texts)): About(*about) for texts, *about in listed}
                     yield file and Path(file), line, models
 
     def remove(self) -> None:

@@ -154,7 +154,7 @@ def test_only_files_beside_the_deployed_one_may_stay_old(tmp_path, monkeypatch, 
         assert peer.begin_repeat() == is_stale
 
 
-def test_a_kept_copy_of_an_earlier_round_does_not_pass_for_the_result(tmp_path):
+def test_a_kept_copy_of_an_earlier_round_is_named_after_a_repeated_step(tmp_path):
     def script():
         model, optimizer = with_optimizer()
         federation = p2pfl.join("bank", model, keep=[optimizer, best := {}], total_steps=4)
@@ -164,11 +164,10 @@ def test_a_kept_copy_of_an_earlier_round_does_not_pass_for_the_result(tmp_path):
                 best.update({name: each.clone() for name, each in model.state_dict().items()})
         torch.save(best, "model.pt")
 
-    with logging_saves(tmp_path), missed_end(script) as peer:
+    with logging_saves(tmp_path), missed_end(script):
         script()
-        with pytest.warns(UserWarning, match=r"has not saved the job's result|without saving the result"):
+        with pytest.warns(UserWarning, match="has not saved the job's result"):
             lifetime._abandon_all()
-        assert peer.begin_repeat()
 
 
 def test_a_remote_script_repeats_its_last_step_once(monkeypatch):
