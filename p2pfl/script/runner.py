@@ -23,6 +23,7 @@ from p2pfl.script.libraries import import_leading, renew_multiprocessing
 from p2pfl.script.member_seed import seed_script
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.trial.import_watch import ImportWatch
+from p2pfl.script.workers import watch_workers
 
 Script = Path | str
 """A file, or the name of a module."""
@@ -84,6 +85,7 @@ def _run(script: str, file: Path | None) -> None:
 
 def _prepare_member(folder: str, file: Path | None) -> None:
     seed_script()
+    watch_workers()
     sys.path.insert(0, folder)
     if launcher := os.environ.pop(LAUNCHER, None):
         threading.Thread(target=_end_with, args=(int(launcher),), daemon=True).start()

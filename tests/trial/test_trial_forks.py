@@ -262,6 +262,7 @@ def test_a_copy_that_fails_over_a_file_which_another_has_removed_is_told_of_its_
     trial = Trial(Path("trial"), TrialSettings(Path("train.py"), {"training": {"rounds": 1}}), print, debug=False)
     for _ in range(2):
         trial._started.append(copies.start())
+        trial._gpu_turns[trial._started[-1]] = 0
         trial._started[-1]._process.wait()
     with pytest.raises(ScriptFailed, match=r"may have changed epoch-0\.pt; write into federation\.output"):
         trial._poll(trial._started[1])
