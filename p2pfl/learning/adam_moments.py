@@ -11,8 +11,8 @@ member with a much larger loss would shrink the steps of all.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from p2pfl.core.vector_layout import moments_length
+from p2pfl.learning.tensors.copies import overwrite, to_cpu
 from p2pfl.learning.vector import Vector
 
 MIN_STEPS = 10
@@ -29,7 +30,18 @@ MAX_RISE = 8
 """A tensor takes no average while its level is over so many times what its own gradients give. The floor `own / n` adds
 to the level, and a false peak that moves about would compound that until the training stalls."""
 _BLOCK = 1 << 17
-"""Values that are set at a time on a CPU, so that they stay in a core's cache. Other devices take 64 times as many."""
+"""Values that are set at a time on a CPU, so that they stay in a core's cache. Other devices take 8 times as many."""
+
+
+class _Due(NamedTuple):
+    """A tensor's `exp_avg_sq` that may take an average. `decay` is what Adam has left of it since the last one."""
+
+    name: str
+    own: Tensor
+    step: int
+    decay: float
+    rows: Vector
+    columns: Vector
 
 
 class SharedMoments:
@@ -47,10 +59,14 @@ class SharedMoments:
     def send(self, parameters: Mapping[str, Tensor], optimizers: Iterable[Optimizer]) -> Vector:
         """Return what is averaged, float32 [the sum of `moments_length`]. A tensor without a usable state has zeros."""
         sent = np.zeros(sum(moments_length(each.shape) for each in parameters.values()), np.float32)
+        spans = []
+        sums = []
         for _, state, _, span in _states(parameters, optimizers):
             own = state["exp_avg_sq"].unsqueeze(-1)
-            rows = own.sum(tuple(range(1, own.ndim)), dtype=torch.float32).cpu().numpy()
-            columns = own.sum(0, dtype=torch.float32).flatten().cpu().numpy()
+            spans.append(span)
+            sums += [own.sum(tuple(range(1, own.ndim)), dtype=torch.float32), own.sum(0, dtype=torch.float32).flatten()]
+        arrays = [each.numpy() for each in to_cpu(sums)]
+        for span, rows, columns in zip(spans, arrays[::2], arrays[1::2], strict=True):
             if _is_usable(rows) and _is_usable(columns):
                 sent[span] = np.concatenate((_relative(rows), _relative(columns))) ** 0.25
         return sent
@@ -59,23 +75,34 @@ class SharedMoments:
         self, parameters: Mapping[str, Tensor], optimizers: Iterable[Optimizer], average: Vector, members: int
     ) -> None:
         """Change the optimizers' states by the average of what so many members have sent, this one among them."""
-        for name, state, beta, span in _states(parameters, optimizers):
-            step = int(state["step"])
+        due = self._due(list(_states(parameters, optimizers)), average)
+        taking = []
+        for each, level in zip(due, _levels([each.own for each in due]), strict=True):
+            added = self.added.get(each.name, 0.0) * each.decay
+            if level <= MAX_RISE * (level - added) < math.inf:
+                taking.append((each, level, added))
+        _reshape([(each, level) for each, level, _ in taking], members)
+        for (each, level, added), new in zip(taking, _levels([each.own for each, *_ in taking]), strict=True):
+            self.taken_at[each.name] = each.step
+            self.added[each.name] = added + new - level
+
+    def _due(self, states: Sequence[tuple[str, dict[str, Any], float, slice]], average: Vector) -> list[_Due]:
+        """Return the tensors that have made enough steps, and whose average is usable."""
+        due = []
+        counts = to_cpu([_as_tensor(state["step"]) for _, state, _, _ in states])  # Fused Adam counts on the GPU.
+        for (name, state, beta, span), step in zip(states, map(int, counts), strict=True):
             if step < self.taken_at.get(name, 0):  # The optimizer has been replaced.
                 del self.taken_at[name]
                 self.added.pop(name, None)
             own = state["exp_avg_sq"]
-            rows, columns = np.split(np.maximum(average[span], 0, dtype=np.float64) ** 4, [len(own)])
             steps = step - self.taken_at.get(name, 0)
-            if steps < MIN_STEPS or not (_is_usable(rows) and _is_usable(columns)):
+            if steps < MIN_STEPS:
                 continue
-            level = _level(own)
-            decay = float(torch.tensor(beta, dtype=own.dtype, device="cpu"))  # In bfloat16, 0.999 is 1.
-            added = self.added.get(name, 0.0) * decay**steps
-            if level <= MAX_RISE * (level - added) < math.inf:
-                _reshape(own, level, _relative(rows), _relative(columns), members)
-                self.taken_at[name] = step
-                self.added[name] = added + _level(own) - level
+            rows, columns = np.split(np.maximum(average[span], 0, dtype=np.float64) ** 4, [len(own)])
+            if _is_usable(rows) and _is_usable(columns):
+                decay = float(torch.tensor(beta, dtype=own.dtype, device="cpu"))  # In bfloat16, 0.999 is 1.
+                due.append(_Due(name, own, step, decay**steps, _relative(rows), _relative(columns)))
+        return due
 
 
 def mark_idle(sent: Vector, parameters: Mapping[str, Tensor], optimizers: Iterable[Optimizer]) -> None:
@@ -119,6 +146,10 @@ def _states(
         start += length
 
 
+def _as_tensor(step: Tensor | float) -> Tensor:
+    return step if isinstance(step, Tensor) else torch.tensor(step, device="cpu")
+
+
 def _is_usable(values: np.ndarray) -> bool:
     return bool(0 < values.sum(dtype=np.float64) < math.inf)
 
@@ -128,16 +159,24 @@ def _relative(values: np.ndarray) -> Vector:
     return relative
 
 
-def _level(own: Tensor) -> float:
-    return float(own.mean(dtype=torch.float32))
+def _levels(moments: Sequence[Tensor]) -> list[float]:
+    return [float(mean) for mean in to_cpu([own.mean(dtype=torch.float32) for own in moments])]
 
 
 @torch.no_grad()
-def _reshape(own: Tensor, level: float, rows: Vector, columns: Vector, members: int) -> None:
-    if not level * float(rows.max()) * float(columns.max()) < min(torch.finfo(own.dtype).max, 1e38):
-        return  # An infinite moment would stop its weight for ever.
-    by_row = torch.from_numpy(level * rows).to(own.device).view(-1, *[1] * (own.ndim - 1))
-    by_column = torch.from_numpy(columns).to(own.device).view(own.shape[1:])
-    height = max(1, (_BLOCK if own.is_cpu else 64 * _BLOCK) // len(columns))
-    for block, factors in zip(own.split(height), by_row.split(height), strict=True):
-        torch.maximum(block.div_(members), (factors * by_column).to(own.dtype), out=block)
+def _reshape(with_levels: Sequence[tuple[_Due, float]], members: int) -> None:
+    moments = []
+    pairs = []
+    for each, level in with_levels:
+        # An infinite moment would stop its weight for ever.
+        if level * float(each.rows.max()) * float(each.columns.max()) < min(torch.finfo(each.own.dtype).max, 1e38):
+            moments.append(each.own)
+            for values in map(torch.from_numpy, (level * each.rows, each.columns)):
+                pairs.append((torch.empty_like(values, device=each.own.device), values))
+    overwrite(pairs)
+    for own, (rows, _), (columns, _) in zip(moments, pairs[::2], pairs[1::2], strict=True):
+        by_row = rows.view(-1, *[1] * (own.ndim - 1))
+        by_column = columns.view(own.shape[1:])
+        height = max(1, (_BLOCK if own.is_cpu else 8 * _BLOCK) // len(columns))
+        for block, factors in zip(own.split(height), by_row.split(height), strict=True):
+            torch.maximum(block.div_(members), (factors * by_column).to(own.dtype), out=block)

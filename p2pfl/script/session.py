@@ -380,6 +380,7 @@ class Session:
         message: Answer = self._hello()
         stage = "at the start"
         while (request := self._exchange(message)) is not None:
+            del message  # It may hold copies of the model, also on a GPU.
             self.watch.read_constants()
             for warning in request.warnings:
                 show(warning)

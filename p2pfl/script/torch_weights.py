@@ -19,12 +19,13 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.script_module import kinds_of, save_model
 from p2pfl.learning.starting_point import KINDS
 from p2pfl.learning.steps.kept_state import load_into, state_of
+from p2pfl.learning.tensors.copies import differing, overwrite, to_cpu
 from p2pfl.learning.tensors.pieces import checksum, widened
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.state_types import with_types
 from p2pfl.learning.tensors.subclasses import is_wrapper, plain_state
-from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
+from p2pfl.learning.tensors.tensor_codec import decode, encode_lazily
 from p2pfl.script.model import shards
 from p2pfl.script.model.modules import Modules, parts_of, plain_averages_in
 from p2pfl.script.model.quantization import size_observers, watching_ranges
@@ -136,28 +137,22 @@ class TorchWeights:
         """Copy these values into the model. Weights in its optimizers' states move along."""
         state = self._state_with(tensors)
         with self._held.following({state[key] for key in tensors}):
-            for key, raw in tensors.items():
-                # An EMA may have made its tensors in inference mode, outside of which they cannot be written.
-                with torch.inference_mode() if state[key].is_inference() else torch.no_grad():
-                    shards.copy_into(state[key], tensor_of(raw))
+            _overwrite([(shards.shard_of(state[key]), _part(state[key], raw)) for key, raw in tensors.items()])
 
     def add_outer_step(self, average: Mapping[str, RawTensor], start: Mapping[str, RawTensor]) -> bool:
         """See `Weights.add_outer_step`. Weights in the optimizers' states move along."""
         state = self._state_with(start)
-        is_exact = True
         with self._held.outer_step({state[key] for key in start}):
-            for key in start:
+            # Through `data`, torch counts no write, which would pass for a step of training.
+            own = {key: shards.shard_of(state[key]).data for key in start}
+            changed = list(compress(own, differing([(own[key], _part(state[key], average[key])) for key in own])))
+            self.changed_after_step.update(changed)
+            _overwrite([(own[key], _part(state[key], start[key])) for key in own if key not in self.changed_after_step])
+            for key in own.keys() & self.changed_after_step:
                 with torch.inference_mode() if state[key].is_inference() else torch.no_grad():
-                    # Through `data`, torch counts no write, which would pass for a step of training.
-                    own = shards.shard_of(state[key]).data
-                    old, new = (shards.part_for(state[key], tensor_of(each[key])).to(own) for each in (average, start))
-                    if not torch.equal(own, old):
-                        is_exact = False
-                        self.changed_after_step.add(key)
-                    if key in self.changed_after_step:
-                        new = torch.where(own == 0, own, own - old + new)
-                    own.copy_(new)
-        return is_exact
+                    old, new = (_part(state[key], each[key]).to(own[key]) for each in (average, start))
+                    own[key].copy_(torch.where(own[key] == 0, own[key], own[key] - old + new))
+        return not changed
 
     def note_result(self) -> None:
         """Give the job's result to the optimizers that hold weights."""
@@ -169,9 +164,9 @@ class TorchWeights:
         tensors = {}
         for key in keys:
             values = shards.whole_at_rank_0(state[key])
-            if self.is_first_rank:
-                tensors[key] = raw_of(values)
-        return tensors
+            if self.is_first_rank:  # A GPU may lack the room for more than one gathered tensor.
+                tensors[key] = values.cpu() if shards.is_sharded(state[key]) else values
+        return dict(zip(tensors, map(raw_of, to_cpu(list(tensors.values()))), strict=True))
 
     def each_whole(self, keys: Sequence[str]) -> Iterator[RawTensor]:
         """Yield these tensors at every rank, each gathered from all shards."""
@@ -235,7 +230,9 @@ class TorchWeights:
     def marks(self, keys: Collection[str]) -> dict[str, Mark]:
         """Return the marks of this rank's shards of these tensors."""
         state = self._state_with(keys)
-        return {key: _mark_of(shards.shard_of(state[key])) for key in keys}
+        own = [shards.shard_of(state[key]) for key in keys]
+        grids = to_cpu(list(map(grid_of, own)))
+        return {key: _mark_of(tensor, grid) for key, tensor, grid in zip(keys, own, grids, strict=True)}
 
     def checksums(self, keys: Collection[str]) -> dict[str, int]:
         """Return the checksums of this rank's shards of these tensors."""
@@ -288,7 +285,7 @@ class TorchWeights:
             "counters": counters,
             "progress": dict(sorted((progress or {}).items())),
         }
-        return encode_in_parts(kept, "p2pfl.join: the state of what is kept")
+        return encode_lazily(kept, "p2pfl.join: the state of what is kept")
 
     def restore(self, kept_state: bytes) -> dict[str, Any]:
         """Give the objects in `keep` their states from before a restart, and return the loop's progress."""
@@ -421,7 +418,7 @@ def _verify_plain(model: nn.Module) -> None:
 def _verify_storable(kind: str, kept: Any) -> None:
     """Refuse a state that cannot be stored now, and not after a round's work."""
     try:
-        encode_in_parts(shards.with_plain_shards(state_of(kept)), f"p2pfl.join: in keep, the {kind}")
+        encode_lazily(shards.with_plain_shards(state_of(kept)), f"p2pfl.join: in keep, the {kind}")
     except InvalidConfig:
         raise
     except Exception:  # noqa: BLE001 - a lazy module, for example, has a state only after its first step
@@ -430,12 +427,24 @@ def _verify_storable(kind: str, kept: Any) -> None:
 
 def _can_store(kept: Any) -> bool:
     try:
-        encode_in_parts(shards.with_plain_shards(state_of(kept)), "its state")
+        encode_lazily(shards.with_plain_shards(state_of(kept)), "its state")
     except Exception:  # noqa: BLE001 - the script's code, which it has never asked p2pfl to call
         return False
     return True
 
 
-def _mark_of(tensor: Tensor) -> Mark:
+def _part(tensor: Tensor, raw: RawTensor) -> Tensor:
+    return shards.part_for(tensor, tensor_of(raw))
+
+
+def _overwrite(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    # An EMA may have made its tensors in inference mode, outside of which they cannot be written.
+    with torch.inference_mode():
+        overwrite([pair for pair in pairs if pair[0].is_inference()])
+    with torch.no_grad():
+        overwrite([pair for pair in pairs if not pair[0].is_inference()])
+
+
+def _mark_of(tensor: Tensor, grid: Tensor) -> Mark:
     writes = None if tensor.is_inference() else tensor._version  # Tensors from `inference_mode` have no counter.
-    return Mark(zlib.crc32(raw_of(widened(grid_of(tensor))).data.data), (tensor.data_ptr(), writes))
+    return Mark(zlib.crc32(raw_of(widened(grid)).data.data), (tensor.data_ptr(), writes))

@@ -4,6 +4,8 @@
 tensors. The data is *staged* in pinned (page-locked) memory, and copied on a *side stream*. Whatever is queued on the
 current stream after such a function has returned runs after its copies, so no other code needs to know of streams.
 
+`to_cpu`, `overwrite` and `differing` take many tensors of any devices. How often they wait does not depend on how many.
+
 The code relies on these rules of torch:
 
 1. A stream runs its work in order, and different streams in any order, unless `Stream.wait_stream` makes future work
@@ -15,7 +17,9 @@ The code relies on these rules of torch:
 4. Freed pinned memory is reused only when its copies are done ("HostAllocator design" in CachingHostAllocator.h).
 """
 
-from collections.abc import Callable, Iterator, Sequence
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -29,6 +33,8 @@ RUNTIMES: dict[str, Any] = {"cuda": torch.cuda}
 """The module with streams and events for each type of device that has them."""
 PIECE = 1 << 22
 """How many values of a vector are copied at a time: 16 MiB, a guess."""
+_JOINED = 1 << 20
+"""The most values that `overwrite` and `differing` hold on a GPU at a time, beside the piece before: 4 MiB."""
 _BUFFERS = 2
 """The pieces take turns in so many buffers of pinned memory: one travels, while the CPU works on the other."""
 MAX_PINNED = 1 << 31
@@ -127,6 +133,111 @@ def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[
         return copies
 
     return wait
+
+
+def to_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return these tensors on the CPU. Those that are there already are not copied."""
+    copies = [tensor.detach() for tensor in tensors]
+    places: dict[torch.device, list[int]] = defaultdict(list)
+    for place, tensor in enumerate(copies):
+        if not tensor.is_cpu:
+            places[tensor.device].append(place)
+    for device, own in places.items():
+        there = [copies[place] for place in own]
+        for place, copy in zip(own, fetch(there, device)() if has_streams(device) else _joined(there), strict=True):
+            copies[place] = copy
+    return copies
+
+
+def overwrite(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    """Copy into each target its source, which is on the CPU and has the same shape. Return when all have arrived."""
+    for _, target, values in _sent(pairs):
+        target.copy_(values)
+    for device in {target.device for target, _ in pairs}:
+        _wait_for(device)  # The caller may go on in another stream.
+
+
+def differing(pairs: Sequence[tuple[Tensor, Tensor]]) -> list[bool]:
+    """Return for each pair of `overwrite` whether that would change a value. NaN always differs."""
+    differs = [False] * len(pairs)
+    flags: list[tuple[int, Tensor]] = []
+    for place, target, values in _sent(pairs):
+        if target.is_cpu:
+            differs[place] = not torch.equal(target, values.to(target.dtype))
+        else:
+            flags.append((place, target.ne(values).any()))
+    for (place, _), flag in zip(flags, to_cpu([flag for _, flag in flags]), strict=True):
+        differs[place] |= bool(flag)
+    return differs
+
+
+def batches_of(places: Iterable[int], sizes: Sequence[int], most: int) -> Iterator[list[int]]:
+    """Yield the places in order, in batches whose sizes add up to at most `most`. A larger one comes alone."""
+    batch: list[int] = []
+    total = 0
+    for place in places:
+        if batch and total + sizes[place] > most:
+            yield batch
+            batch = []
+            total = 0
+        batch.append(place)
+        total += sizes[place]
+    if batch:
+        yield batch
+
+
+def _alike_batches(tensors: Sequence[Tensor], most: int) -> Iterator[list[int]]:
+    """Yield the places of tensors that have one device and dtype, and together at most so many values."""
+    places: dict[object, list[int]] = defaultdict(list)
+    for place, tensor in enumerate(tensors):
+        places[tensor.device, tensor.dtype].append(place)
+    sizes = [tensor.numel() for tensor in tensors]
+    for alike in places.values():
+        yield from batches_of(alike, sizes, most)
+
+
+def _joined(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Do `to_cpu` for a device on which each copy waits, and which therefore joins small tensors first."""
+    copies = list(tensors)
+    for batch in _alike_batches(tensors, PIECE):
+        flats = [tensors[place].reshape(-1) for place in batch]
+        whole = (torch.cat(flats) if len(flats) > 1 else flats[0]).cpu()
+        for place, values in zip(batch, whole.split([len(each) for each in flats]), strict=True):
+            copies[place] = values.view(tensors[place].shape)
+    return copies
+
+
+def _sent(pairs: Sequence[tuple[Tensor, Tensor]]) -> Iterator[tuple[int, Tensor, Tensor]]:
+    """Yield each pair's place with its target and its source, piece by piece and both on the target's device."""
+    pieces: list[tuple[int, Tensor, Tensor]] = []
+    for place, (target, source) in enumerate(pairs):
+        if target.is_cpu:
+            yield place, target, source
+        elif target.numel() <= _JOINED:
+            pieces.append((place, target, source))
+        else:
+            rows = max(1, _JOINED // math.prod(target.shape[1:]))
+            pieces += [(place, target[at : at + rows], source[at : at + rows]) for at in range(0, len(target), rows)]
+    traveling = 0
+    for batch in _alike_batches([target for _, target, _ in pieces], _JOINED):
+        places, targets, sources = zip(*(pieces[each] for each in batch), strict=True)
+        device, dtype, sizes = targets[0].device, targets[0].dtype, [target.numel() for target in targets]
+        staged = torch.empty(sum(sizes), dtype=dtype, device="cpu", pin_memory=has_streams(device))
+        for room, source in zip(staged.split(sizes), sources, strict=True):
+            room.view(source.shape).copy_(source)
+        there = staged.to(device, non_blocking=has_streams(device))  # `staged` may be freed at once: rule 4
+        for place, target, values in zip(places, targets, there.split(sizes), strict=True):
+            yield place, target, values.view(target.shape)
+        if (traveling := traveling + _pinned_size(staged)) > MAX_PINNED:
+            _wait_for(device)
+            traveling = 0
+
+
+def _wait_for(device: torch.device) -> None:
+    """Wait for the current stream, if the device has streams."""
+    if has_streams(device):
+        runtime = RUNTIMES[device.type]
+        runtime.current_stream(device).record_event(runtime.Event(blocking=True)).synchronize()
 
 
 @contextmanager

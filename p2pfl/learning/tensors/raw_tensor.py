@@ -1,10 +1,10 @@
 """A tensor as bytes, which belongs to no framework. Models travel in this form between a script and its peer."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Buffer, Iterable, Mapping, Sized
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -65,6 +65,15 @@ class RawTensor:
         if self.dtype.startswith("float8"):
             return _float8_values(self.dtype)[self.data].reshape(self.shape)
         return self.data.view(self.dtype).reshape(self.shape)
+
+
+class Part(Buffer, Sized, Protocol):
+    """Some bytes of an encoded state. Those of a GPU's tensor are fetched, into pinned memory, when they are read."""
+
+
+def in_memory(parts: Iterable[Part]) -> list[memoryview]:
+    """Return parts that may be read often, and held all at once. Those of the CPU's tensors are not copied."""
+    return [memoryview(part if isinstance(part, bytes | bytearray | memoryview) else bytes(part)) for part in parts]
 
 
 def item_size(dtype: str) -> int:

@@ -22,7 +22,8 @@ import torch
 from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.tensors.copies import fetch, has_streams
+from p2pfl.learning.tensors.copies import batches_of, fetch, has_streams, to_cpu
+from p2pfl.learning.tensors.raw_tensor import Part
 from p2pfl.learning.tensors.raw_torch import raw_of
 
 _DTYPES = {
@@ -35,6 +36,8 @@ _DTYPES = {
 }
 
 
+_BATCH_BYTES = 1 << 27
+"""So much of a lazy encoding is fetched from a GPU at a time. A guess."""
 DECODE_ERRORS = (
     *(ArithmeticError, AttributeError, LookupError, RecursionError, RuntimeError, TypeError, ValueError),
     struct.error,
@@ -60,6 +63,45 @@ def encode_in_parts(values: dict[str, object], what: str) -> list[bytes | memory
     tensors: list[Tensor] = []
     head = json.dumps(_packed(values, tensors, what)).encode()
     return _parts(head, tensors)
+
+
+def encode_lazily(values: dict[str, object], what: str) -> list[Part]:
+    """Like `encode_in_parts`, but tensors stay on their GPU until their parts are read. They must not change before."""
+    tensors: list[Tensor] = []
+    head = json.dumps(_packed(values, tensors, what)).encode()
+    elsewhere = _Elsewhere(tensors)
+    parts = (raw_of(each).data.data if each.is_cpu else _LazyPart(elsewhere, at) for at, each in enumerate(tensors))
+    return [*_parts(head, []), *parts]
+
+
+class _Elsewhere:
+    """Fetches tensors from their devices in batches, and holds only the last batch."""
+
+    def __init__(self, tensors: list[Tensor]) -> None:
+        self.tensors = tensors
+        places = (place for place, tensor in enumerate(tensors) if not tensor.is_cpu)
+        batches = batches_of(places, [tensor.nbytes for tensor in tensors], _BATCH_BYTES)
+        self._batch_of = {place: batch for batch in batches for place in batch}
+        self._fetched: dict[int, Tensor] = {}
+
+    def bytes_of(self, place: int) -> memoryview:
+        if place not in self._fetched:
+            batch = self._batch_of[place]
+            self._fetched.clear()
+            self._fetched.update(zip(batch, to_cpu([self.tensors[each] for each in batch]), strict=True))
+        return raw_of(self._fetched[place]).data.data
+
+
+class _LazyPart:
+    def __init__(self, elsewhere: _Elsewhere, place: int) -> None:
+        self._elsewhere = elsewhere
+        self._place = place
+
+    def __len__(self) -> int:
+        return self._elsewhere.tensors[self._place].nbytes
+
+    def __buffer__(self, flags: int, /) -> memoryview:
+        return self._elsewhere.bytes_of(self._place)
 
 
 class Encoding:
@@ -99,7 +141,7 @@ def _joined(head: bytes, tensors: list[Tensor]) -> bytes:
 
 
 def _parts(head: bytes, tensors: list[Tensor]) -> list[bytes | memoryview]:
-    return [struct.pack("<I", len(head)), head, *(raw_of(each).data.data for each in tensors)]
+    return [struct.pack("<I", len(head)), head, *(raw_of(each).data.data for each in to_cpu(tensors))]
 
 
 def _packed(value: object, tensors: list[Tensor], where: str) -> object:

@@ -31,7 +31,13 @@ _MIXER = np.uint64(0x9E3779B97F4A7C15)
 
 def excerpts_of(arrays: Sequence[Any]) -> Excerpts:
     """Return the values in the middle of each array, or of this rank's shard."""
-    return frozenset(np.asarray(each, np.float64).tobytes() for array in arrays for each in _middles(array))
+    middles = [each for array in arrays for each in _middles(array)]
+    if tensors := [each for each in middles if is_instance(each, "torch", "Tensor")]:
+        from p2pfl.learning.tensors.copies import to_cpu  # noqa: PLC0415 - imports torch
+
+        others = [each for each in middles if not is_instance(each, "torch", "Tensor")]
+        middles = [*others, *(each.double().numpy() for each in to_cpu(tensors))]
+    return frozenset(np.asarray(each, np.float64).tobytes() for each in middles)
 
 
 def _middles(array: Any) -> Iterator[Any]:
@@ -45,7 +51,7 @@ def _middles(array: Any) -> Iterator[Any]:
     if not shard.is_contiguous():  # torch.save keeps the order in memory, as with `channels_last`.
         orders.append(shard.permute(sorted(range(shard.ndim), key=shard.stride, reverse=True)))
     for order in orders:
-        yield order.reshape(-1)[_middle(shard.numel())].cpu().double().numpy()
+        yield order.reshape(-1)[_middle(shard.numel())]
 
 
 def _middle(size: int) -> slice:

@@ -24,7 +24,7 @@ from torch import Tensor
 from p2pfl.core.text import round_text
 from p2pfl.script.mistakes.kept_copy import is_trained
 from p2pfl.script.mistakes.stale_gradients import StaleGradients
-from p2pfl.script.model.shards import sample_of
+from p2pfl.script.model.shards import sample_of, samples_of
 from p2pfl.script.warning import Mistake
 
 TAKES_BACK = Mistake(
@@ -68,20 +68,22 @@ class JumpWatch:
         self._gradients = StaleGradients()
         self._samples_before_average = self._samples()
         self._open_probes: list[_Probe] = []
+        self._last_pass: int | None = None
 
     @contextmanager
     def outer_step(self) -> Iterator[None]:
         """Follow an outer step that is added within a round. It is no step of an optimizer."""
-        samples = [sample_of(probe.parameter) for probe in self._open_probes]
+        probes = [probe for probe in self._open_probes if probe.after_step is None]
+        olds = samples_of(probe.parameter for probe in probes)
         yield
-        for probe, old in zip(self._open_probes, samples, strict=True):
-            probe.follow(old)
+        for probe, old, now in zip(probes, olds, samples_of(probe.parameter for probe in probes), strict=True):
+            probe.follow(old, now)
 
     @contextmanager
     def round(self, number: int, report: Callable[..., None]) -> Iterator[None]:
         """Watch the training of a round, at whose start the model has the average."""
         probes = self._open_probes = self._probes()
-        hooks = [probe.hook() for probe in probes]
+        hooks = [probe.parameter.register_post_accumulate_grad_hook(self._look) for probe in probes]  # type: ignore[no-untyped-call]
         try:
             with self._gradients.round(self._watched(), report):
                 yield
@@ -89,13 +91,28 @@ class JumpWatch:
             self._open_probes = []
             for hook in hooks:
                 hook.remove()
-        self._samples_before_average = self._samples()
-        if any(probe.was_overwritten_by_copy() for probe in probes):
+        watched = self._watched()
+        samples = samples_of([*(probe.parameter for probe in probes), *watched.values()])
+        at_end = list(zip(probes, samples, strict=False))
+        self._samples_before_average = dict(zip(watched, samples[len(probes) :], strict=True))
+        if any(probe.was_overwritten_by_copy(now) for probe, now in at_end):
             report(TRAINS_ALONE.format(round=round_text(number), step=_OF_OPTIMIZER))
-        elif _has_lost_most(probes) and (kind := self._pulling_optimizer()):
+        elif _has_lost_most(at_end) and (kind := self._pulling_optimizer()):
             report(TAKES_BACK.format(round=round_text(number), kind=kind))
         elif _has_jumped(probes, _NEAR):
             report(TRAINS_ALONE.format(round=round_text(number), step=_OF_ANY_COPY), _has_jumped(probes, _EXACT))
+
+    def _look(self, parameter: Tensor) -> None:
+        """Sample the parameters in a backward pass, all at its first hook, since each look waits for a GPU."""
+        probes = [probe for probe in self._open_probes if probe.after_step is None]
+        this_pass = torch._C._current_graph_task_id()  # -1 if the hook is called outside the engine
+        if not probes or (this_pass >= 0 and this_pass == self._last_pass):
+            return
+        if parameter.is_cuda and torch.cuda.is_current_stream_capturing():  # A CUDA graph allows no reading.
+            return
+        self._last_pass = this_pass
+        for probe, now in zip(probes, samples_of(probe.parameter for probe in probes), strict=True):
+            probe.look(now)
 
     def _watched(self) -> dict[str, Tensor]:
         """Return the largest parameters that are trained, by key."""
@@ -104,7 +121,8 @@ class JumpWatch:
         return dict(trained[:_WATCHED_TENSORS])
 
     def _samples(self) -> dict[str, Tensor]:
-        return {key: sample_of(parameter) for key, parameter in self._watched().items()}
+        watched = self._watched()
+        return dict(zip(watched, samples_of(watched.values()), strict=True))
 
     def _probes(self) -> list[_Probe]:
         """Return a probe for each watched parameter that the average has changed."""
@@ -113,11 +131,12 @@ class JumpWatch:
         # An optimizer's tensor that is not in the model may be a copy of a parameter with the same shape.
         outside_model = [tensor for group in groups for tensor in group["params"] if id(tensor) not in of_model]
         probes = []
+        samples = self._samples()
         for key, parameter in self._watched().items():
             before = self._samples_before_average.get(key)
-            if before is not None and not torch.equal(before, sample_of(parameter)):
+            if before is not None and not torch.equal(before, samples[key]):
                 possible_copies = [each for each in outside_model if each.shape == parameter.shape]
-                probes.append(_Probe(parameter, before, possible_copies))
+                probes.append(_Probe(parameter, before, samples[key], possible_copies))
         return probes
 
 
@@ -130,45 +149,32 @@ class _Probe:
         after_step: the first sample that differs from the average; None until an optimizer has made a step.
     """
 
-    def __init__(self, parameter: Tensor, before: Tensor, possible_copies: list[Tensor]) -> None:
+    def __init__(self, parameter: Tensor, before: Tensor, average: Tensor, possible_copies: list[Tensor]) -> None:
         self.parameter = parameter
         self.before = before
-        self.average = sample_of(parameter)
+        self.average = average
         self.after_step: Tensor | None = None
         self._possible_copies = possible_copies
         self._stale_copies: list[Tensor] = []
 
-    def hook(self) -> Any:
-        """Let each backward pass call `look`. Return the handle that removes the hook."""
-        return self.parameter.register_post_accumulate_grad_hook(self.look)  # type: ignore[no-untyped-call]
-
-    def look(self, _: Tensor) -> None:
-        """Sample the parameter in a backward pass. Before the first step, note which of its copies are stale."""
-        if self.after_step is not None:
-            return
-        if self.parameter.is_cuda and torch.cuda.is_current_stream_capturing():  # A CUDA graph allows no reading.
-            return
-        now = sample_of(self.parameter)
+    def look(self, now: Tensor) -> None:
+        """Take the sample of a backward pass. Before the first step, note which of the copies are stale."""
         is_before_first_step = torch.equal(now, self.average)
         if is_before_first_step:
             self._stale_copies = [each for each in self._possible_copies if self._has_values(each, self.before)]
         else:
             self.after_step = now
 
-    def follow(self, old: Tensor) -> None:
-        """Note that the outer step has moved the parameter, whose sample was `old`."""
-        if self.after_step is not None:
-            return
-        now = sample_of(self.parameter)
+    def follow(self, old: Tensor, now: Tensor) -> None:
+        """Note that the outer step has moved the parameter's sample from `old` to `now`."""
         if torch.equal(old, self.average):
             self.average = now
         elif old.shape == now.shape == self.average.shape:  # The script may have jumped back already.
             self.average = self.average + now - old
             self.before = self.before + now - old
 
-    def was_overwritten_by_copy(self) -> bool:
-        """Return whether the parameter now equals one of its stale copies."""
-        now = sample_of(self.parameter)
+    def was_overwritten_by_copy(self, now: Tensor) -> bool:
+        """Return whether the parameter, whose sample is `now`, equals one of its stale copies."""
         return any(self._has_values(copy, now) for copy in self._stale_copies)
 
     def _has_values(self, copy: Tensor, sample: Tensor) -> bool:
@@ -186,11 +192,10 @@ def _has_jumped(probes: Sequence[_Probe], share: float) -> bool:
     return squares_from_before < share**2 * squares_from_average
 
 
-def _has_lost_most(probes: Sequence[_Probe]) -> bool:
+def _has_lost_most(at_end: Sequence[tuple[_Probe, Tensor]]) -> bool:
     """Return whether the parameters are now nearer to their old values than to the average."""
     lead = 0.0
-    for probe in probes:
-        now = sample_of(probe.parameter)
+    for probe, now in at_end:
         if now.shape == probe.average.shape:
             lead += float((now - probe.average).square().sum() - (now - probe.before).square().sum())
     return lead > 0

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pfl.script.model.modules import parts_of, plain_averages_in
 from p2pfl.script.model.plain_ema import own_weights
-from p2pfl.script.model.shards import sample_of
+from p2pfl.script.model.shards import sample_of, samples_of, spaced_values
 from p2pfl.script.warning import Mistake
 
 KEPT_COPY = Mistake(
@@ -55,7 +55,7 @@ class CopyWatch:
 
     def begin_round(self, round: int) -> None:
         self._has_first_round |= round == 0
-        self._global = {weights[0]: sample_of(weights[0]) for weights in self._trained()}
+        self._global = {weights[0]: spaced_values(weights[0]) for weights in self._trained()}
         self._before = {key: list(map(sample_of, copies)) for key, copies in self._copies().items()}
         self._averages = {name: _samples(average) for name, average in self._idle.items()}
 
@@ -67,17 +67,16 @@ class CopyWatch:
         for (index, weight), copies in self._copies().items():
             if weight not in self._global:
                 continue
-            start = self._global[weight]
+            start = self._global[weight].cpu().double()
             earlier = self._before.get((index, weight), [start] * len(copies))
             for copy, before in zip(copies, earlier, strict=False):
-                if self._follows(sample_of(copy), before, weight, torch.finfo(copy.dtype).eps):
+                if self._follows(sample_of(copy), before, start, weight, torch.finfo(copy.dtype).eps):
                     mistake = PRIVATE_COPY if self._is_private else KEPT_COPY
                     return mistake.format(kind=type(self._keep[index]).__name__)
         return None
 
-    def _follows(self, now: Tensor, before: Tensor, weight: Tensor, rounding: float) -> bool:
+    def _follows(self, now: Tensor, before: Tensor, start: Tensor, weight: Tensor, rounding: float) -> bool:
         """Return whether a copy resembles a weight, and has moved elsewhere than straight toward its global value."""
-        start = self._global[weight]
         if not now.shape == before.shape == start.shape:  # Only one of them is sharded.
             return False
         references = [each for each in (sample_of(weight), *self._own) if each.shape == now.shape]
@@ -125,4 +124,4 @@ def _tensors(value: Tensor | nn.Module) -> list[Tensor]:
 
 
 def _samples(average: nn.Module) -> Tensor:
-    return torch.cat([torch.empty(0, device="cpu"), *map(sample_of, _tensors(average))])
+    return torch.cat([torch.empty(0, device="cpu"), *samples_of(_tensors(average))])

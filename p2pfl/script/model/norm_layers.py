@@ -22,6 +22,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
 from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.learning.tensors.copies import to_cpu
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
 from p2pfl.learning.tensors.subclasses import plain_state
@@ -246,10 +247,12 @@ class NormLayers:
         return self._left_before.get(name, 1.0) * left
 
     def _present_counts(self) -> dict[str, int]:
-        return {name: self._count_of(layer) for name, layer in self._layers.items()}
+        counters = {name: each.num_batches_tracked for name, each in self._layers.items() if _has_counter(each)}
+        counts = dict(zip(counters, map(int, to_cpu(list(counters.values()))), strict=True))
+        return {name: counts[name] if name in counts else self._count_of(each) for name, each in self._layers.items()}
 
     def _count_of(self, layer: Any) -> int:
-        if not isinstance(layer, _InstanceNorm) and layer.num_batches_tracked is not None:
+        if _has_counter(layer):
             return int(layer.num_batches_tracked)
         # A compiled layer calls no hook, but torch counts the writes to its buffer. DDP's broadcasts are writes, too.
         if passes := self._passes[id(layer)]:
@@ -351,8 +354,13 @@ def _entry(path: str) -> str:
     return path.partition(".")[0]
 
 
+def _has_counter(layer: Any) -> bool:
+    return not isinstance(layer, _InstanceNorm) and layer.num_batches_tracked is not None
+
+
 def _copied(buffers: _Values) -> _Values:
-    return {name: buffer.detach().cpu().to(torch.float64, copy=True) for name, buffer in buffers.items()}
+    copies = to_cpu(list(buffers.values()))
+    return {name: copy.to(torch.float64, copy=True) for name, copy in zip(buffers, copies, strict=True)}
 
 
 def _rebased(name: str, end: Tensor, left: float, start: _Values, other: _Values) -> Tensor:

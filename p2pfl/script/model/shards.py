@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.tensors.copies import to_cpu
 from p2pfl.learning.tensors.subclasses import is_wrapper, plain_state, put_together, taken_apart
 
 _MODULE = "torch.distributed.tensor"
@@ -161,9 +162,19 @@ def _layout(tensor: Any) -> str:
 
 def sample_of(tensor: Tensor, size: int = _SAMPLE_SIZE) -> Tensor:
     """Return a copy of evenly spaced values of the part that this process holds, in float64 on the processor."""
+    return spaced_values(tensor, size).cpu().double()
+
+
+def samples_of(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return the `sample_of` each tensor. They wait for a GPU together."""
+    return [each.double() for each in to_cpu(list(map(spaced_values, tensors)))]
+
+
+def spaced_values(tensor: Tensor, size: int = _SAMPLE_SIZE) -> Tensor:
+    """Return the values of `sample_of` on their own device, which needs no wait."""
     shard: Any = shard_of(tensor)
     if is_wrapper(shard):
-        return sample_of(getattr(shard, shard.__tensor_flatten__()[0][0]), size)
+        return spaced_values(getattr(shard, shard.__tensor_flatten__()[0][0]), size)
     values: Tensor = shard.reshape(-1)
     stride = (values.numel() // size) | 1  # odd, so that the sample does not stay in one column of a matrix
-    return values[::stride].cpu().to(torch.float64, copy=True)
+    return values[::stride].clone()

@@ -6,11 +6,11 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import Part, RawTensor
 
 Evaluate = Callable[[Any], Mapping[str, Any]]
 """The user's function from the model to its metrics by name."""
-Parts = list[bytes | memoryview]
+Parts = Sequence[Part]
 """Bytes in several pieces. An optimizer's state is larger than the model, and joining the pieces would copy it."""
 _SAMPLE_SIZE = 1024
 
@@ -110,7 +110,10 @@ class Weights(Protocol):
         """Return what the user's function says of the model."""
 
     def kept_state(self, progress: Mapping[str, Any] | None = None) -> Parts:
-        """Return the states in `keep` and the loop's `progress`, in any format; empty if there is neither."""
+        """Return the states in `keep` and the loop's `progress`, in any format; empty if there is neither.
+
+        The parts may share the objects' memory, so read them before the script goes on.
+        """
 
     def restore(self, kept_state: bytes) -> dict[str, Any]:
         """Give the objects in `keep` what `kept_state` returned before a restart, and return the progress in it."""

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.learning.tensors.subclasses import is_wrapper
-from p2pfl.script.model.shards import sample_of, shard_of, with_items
+from p2pfl.script.model.shards import samples_of, shard_of, spaced_values, with_items
 from p2pfl.script.optimizers.pull_probe import pull_of
 from p2pfl.script.optimizers.state import optimizers_of, steps_of
 from p2pfl.script.stops import stop
@@ -93,7 +93,7 @@ class HeldWeights:
             if name in self.names:
                 continue
             samples = [(before.get((name, weight), first.get(weight)), held) for weight, held in _largest(pairs)]
-            is_constant = all(earlier is not None and earlier.equal(sample_of(held)) for earlier, held in samples)
+            is_constant = all(earlier is not None and _has_values(held, earlier) for earlier, held in samples)
             if self._is_anchor(name) if is_constant else _are_alike(*_samples(pairs)):
                 self.names.add(name)
         for optimizer in optimizers_of(self._model, self._keep):
@@ -112,11 +112,11 @@ class HeldWeights:
     def _sample(self) -> None:
         unknown = {name: pairs for name, pairs in self._possible().items() if name not in self.names}
         self._before = {
-            (name, weight): sample_of(held) for name, pairs in unknown.items() for weight, held in _largest(pairs)
+            (name, weight): spaced_values(held) for name, pairs in unknown.items() for weight, held in _largest(pairs)
         }
         begun = {weight for weight, state in self._states() if state}
         self._first = {
-            each: sample_of(each) for each in self._model.parameters() if each.requires_grad and each not in begun
+            each: spaced_values(each) for each in self._model.parameters() if each.requires_grad and each not in begun
         }
 
     def pulling_optimizer(self) -> str | None:
@@ -216,6 +216,10 @@ def _largest(pairs: _Pairs) -> _Pairs:
     return sorted(pairs, key=lambda pair: (not pair[0].requires_grad, -pair[0].numel()))[:_SAMPLED_TENSORS]
 
 
+def _has_values(tensor: Tensor, spaced: Tensor) -> bool:
+    return spaced_values(tensor).cpu().double().equal(spaced.cpu().double())
+
+
 def _is_copy(pairs: _Pairs) -> bool:
     weights, entries = _samples(pairs)
     return bool(weights.any()) and weights.equal(entries)
@@ -227,8 +231,8 @@ def _samples(pairs: _Pairs) -> tuple[Tensor, Tensor]:
     Each tensor's mean is taken off. Otherwise any positive statistic would resemble the ones of a normalization layer.
     """
     largest = _largest(pairs)
-    weights = [sample_of(weight) for weight, _ in largest]
-    entries = [sample_of(entry) for _, entry in largest]
+    weights = samples_of(weight for weight, _ in largest)
+    entries = samples_of(entry for _, entry in largest)
     return torch.cat([each - each.mean() for each in weights]), torch.cat([each - each.mean() for each in entries])
 
 

@@ -12,9 +12,11 @@ from p2pfl.core.ids import Round
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.learning import evaluation
 from p2pfl.learning.devices import CPU
-from p2pfl.learning.tensors import copies
+from p2pfl.learning.tensors import copies, tensor_codec
+from p2pfl.learning.tensors.raw_tensor import in_memory
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.jobs.training.run import LocalTraining
+from tests.lab.other_device import OtherDevice
 from tests.learning.stateful import ALGORITHMS, INITIAL, Measuring, Mine, trained
 from tests.learning.streaming_device import DEVICE, StreamingDevice
 
@@ -22,6 +24,7 @@ from tests.learning.streaming_device import DEVICE, StreamingDevice
 @pytest.fixture
 def device(monkeypatch):
     monkeypatch.setattr(copies, "PIECE", 16)
+    monkeypatch.setattr(copies, "_JOINED", 16)
     monkeypatch.setattr(evaluation, "CHUNK", 16)
     return StreamingDevice(monkeypatch)
 
@@ -48,6 +51,42 @@ def test_rounds_and_a_restart_give_what_the_cpu_does(device, task, algorithm):
         found = trained(task(), terms, DEVICE)
     for one, other in zip(found, trained(task(), terms, CPU), strict=True):
         np.testing.assert_allclose(one, other, rtol=1e-5, atol=1e-6)
+
+
+def odd_tensors():
+    """Return tensors of several dtypes and layouts, some larger than a piece."""
+    values = torch.arange(120.0)
+    matrices = [values.view(2, 60), values.view(12, 10).T, values.view(30, 4).bfloat16()]
+    return [*matrices, values[:3], values[::40], torch.tensor(7), torch.empty(0, 3), values > 5]
+
+
+@pytest.mark.parametrize("has_streams", [True, False])
+def test_many_tensors_go_to_a_device_and_back(device, monkeypatch, has_streams):
+    sources = odd_tensors()
+    changed = [each.clone() for each in sources]
+    changed[1][-1, -1] = changed[5] = torch.tensor(0)
+    with device if has_streams else OtherDevice(as_mps=True):
+        if not has_streams:
+            monkeypatch.delitem(copies.RUNTIMES, DEVICE.type)
+        targets = [torch.zeros_like(each, device=DEVICE) for each in sources]
+        copies.overwrite(list(zip(targets, sources, strict=True)))
+        assert not device.under_way
+        differing = copies.differing(list(zip(targets, changed, strict=True)))
+        back = copies.to_cpu(targets)
+    assert list(np.flatnonzero(differing)) == [1, 5]
+    torch.testing.assert_close(back, sources, rtol=0, atol=0)
+
+
+def test_a_lazy_encoding_fetches_nothing_until_it_is_read_and_then_in_batches(device, monkeypatch):
+    monkeypatch.setattr(tensor_codec, "_BATCH_BYTES", 500)
+    with device:
+        state = {"there": [each.to(DEVICE) for each in odd_tensors()], "here": torch.ones(2)}
+        parts = tensor_codec.encode_lazily(state, "the state")
+        assert device.most_under_way == 0
+        content = b"".join(in_memory(parts))
+        assert 1 < device.most_under_way < len(state["there"]) - 1
+        assert content == tensor_codec.encode(state, "the state")
+    assert sum(map(len, parts)) == len(content)
 
 
 @pytest.mark.parametrize("size", [0, 1, 16, 17, 32, 100])

@@ -15,7 +15,7 @@ import torch
 from blake3 import blake3
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import RawTensor, in_memory
 from p2pfl.learning.tensors.tensor_codec import decode, encode_in_parts
 from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.disk.script_notes import Note
@@ -229,7 +229,7 @@ class RanksLink:
     def _of_all_ranks(self, answer: TrainAnswer) -> TrainAnswer:
         """Return the answer with the mean of the ranks' losses, and at rank 0 with the kept state of all."""
         loss = answer.loss
-        kept: Parts = [memoryview(part) for part in answer.kept]
+        kept: Parts = in_memory(answer.kept)
         kept_hash = blake3()
         for part in kept:
             kept_hash.update(part)

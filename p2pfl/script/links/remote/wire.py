@@ -26,7 +26,7 @@ from pydantic import BaseModel, Field, NonNegativeInt
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
-from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor, item_size
+from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor, in_memory, item_size
 from p2pfl.node.jobs.training.script.channel import MAX_MESSAGE
 from p2pfl.node.jobs.training.script.messages import MOMENTS, START, Hello
 from p2pfl.script.links.tensor_keys import is_personal
@@ -210,7 +210,7 @@ def encode(message: Mapping[str, Any]) -> list[Any]:
     """Return the parts of a message's frame, without copying its tensors or the parts of its kept state."""
     values = dict(message)
     tensors = values.pop("tensors", {})
-    kept = values.pop("kept", [])
+    kept = in_memory(values.pop("kept", []))
     layout = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
     header = json.dumps({"values": values, "tensors": layout, "kept": sum(map(len, kept))}).encode()
     parts = [header, *(tensor.data.data for tensor in tensors.values()), *kept]

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, PositiveInt, TypeAdapter
 
 from p2pfl.core.terms.shared import SharedMetric
-from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.learning.tensors.raw_tensor import Part, RawTensor
 from p2pfl.node.jobs.training.script.channel import MAX_SAME_KEYS
 from p2pfl.node.jobs.training.script.described import MAX_DESCRIBED
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
@@ -131,7 +131,7 @@ class TrainAnswer:
 
     loss: float | None
     tensors: Mapping[str, RawTensor] = field(default_factory=dict)
-    kept: Sequence[bytes | bytearray | memoryview] = ()
+    kept: Sequence[Part] = ()
     steps: PositiveInt | None = None
     most_steps: PositiveInt | None = None
     moments: RawTensor | None = None
