@@ -7,7 +7,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import Lists
 from p2pfl.script.inputs.listing import DISJOINT
-from p2pfl.script.inputs.own_lists import shown
+from p2pfl.script.inputs.own_lists import composed, shown
 from p2pfl.script.stops import error_for
 from p2pfl.script.warning import Mistake
 
@@ -69,7 +69,8 @@ def verify_suffices(union: Lists, sites: Mapping[str, Collected]) -> None:
             if not all(listed[name].issuperset(values) for name, values in lists.items()):
                 raise error_for(Mistake(mistake.kind, f"at {site}, {mistake.problem}", mistake.advice, mistake.caller))
     for name in sorted({name for each in sites.values() for name in each.labels}):
-        _verify_connected({site: set(each.lists[name]) for site, each in sites.items() if each.lists.get(name)})
+        labels = {site: set(map(composed, each.lists[name])) for site, each in sites.items() if each.lists.get(name)}
+        _verify_connected(labels)
 
 
 def _verify_connected(labels: Mapping[str, set[Any]]) -> None:

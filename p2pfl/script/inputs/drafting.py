@@ -23,6 +23,7 @@ from p2pfl.script.inputs.own_lists import Categories, check_written, is_range, v
 from p2pfl.script.inputs.selection import selected_columns
 from p2pfl.script.inputs.steps import CALLER, Branch, Layout, refused
 from p2pfl.script.inputs.table import Table, center_and_spread, features_of
+from p2pfl.script.own_results import union_results
 
 Place = tuple[int, str]
 """The number of a branch, and the name of one of its features."""
@@ -91,7 +92,7 @@ def _verify_written(table: Table, name: str, branch: Branch, written: Sequence[A
     if not 0 < len(set(written)) == len(written) <= MAX_CATEGORIES:
         raise refused(f"column {name!r} needs 1 to {MAX_CATEGORIES:,} different categories, each once; correct them")
     verify_listable(written, f"column {name!r}", CALLER)
-    if not is_range(written):
+    if not (is_range(written) or frozenset(written) in union_results):  # `union` has guarded its own.
         check_written(set(written), name, table.counted(name, branch.marker).values, CALLER)
 
 

@@ -24,7 +24,7 @@ from p2pfl.core.inputs import (
 from p2pfl.node.disk.inputs_file import read_limited, trial_lists
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.training.script.values import Values
-from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, verify_listable
+from p2pfl.script.inputs.own_lists import GAP, Categories, Names, OwnList, in_one_form, verify_listable
 from p2pfl.script.inputs.unlisted import check_unlisted, check_withheld
 from p2pfl.script.links.alone.plan import read_plan
 from p2pfl.script.links.terms import Terms
@@ -179,7 +179,8 @@ class Listing:
             raise InvalidConfig(
                 f"{own.caller}: the job has no list {own.name!r}; propose one --like a trial of this script"
             )
-        check_unlisted(own, listed.values, is_fixed=self.is_fixed, tell=warn_of_data if self.is_private else warn)
+        tell = warn_of_data if self.is_private else warn
+        check_unlisted(own.in_forms_of(listed.values), listed.values, is_fixed=self.is_fixed, tell=tell)
         return list(listed.values)
 
     def own_values(self, fitting: "Fitting") -> Values:
@@ -260,7 +261,7 @@ class Listing:
         others = own.among(self.further)
         contributed = own.contributed(is_first=True)
         own.stop_for_rare({*others, GAP})
-        values = list({*contributed, *others} - {GAP})
+        values = in_one_form({*contributed, *others} - {GAP})
         verify_listable(values, own.what, own.caller)
         if len(values) > MAX_CATEGORIES:
             raise InvalidConfig(

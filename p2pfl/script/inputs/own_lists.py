@@ -5,8 +5,9 @@ Invariant: `OwnList.contributed` is the only way by which they reach a trial's u
 
 import re
 import sys
+import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -16,7 +17,7 @@ from p2pfl.core.inputs import FEW_ROWS, MAX_CATEGORIES, MAX_TEXT, Lists
 from p2pfl.script.inputs.ids import MANY_VALUES, are_mostly_single, verify_name, verify_no_id
 from p2pfl.script.stops import allowed_kinds, stop
 from p2pfl.script.variables import held_objects
-from p2pfl.script.warning import Mistake, some, warn
+from p2pfl.script.warning import Mistake, some
 
 MAX_WRITTEN = 100
 """A longer list without repeats may be a column of record numbers. A guess."""
@@ -33,7 +34,7 @@ _LABEL_NAME = re.compile(r"(^|[^a-z])(label|class|target|outcome|y)(e?s)?$")
 RARE = Mistake(
     "rare-category",
     f"fewer than {FEW_ROWS} {{unit}} have {{values}} in {{what}}, and all members would see that in the job's list",
-    "write the list into the script, or drop these rows",
+    "drop these rows, or write the list into the script",
 )
 _LONG = Mistake(
     RARE.kind,
@@ -41,10 +42,8 @@ _LONG = Mistake(
     "these {count:,}",
     "give a value for each row, or a dataset's classes",
 )
-_RARE_WRITTEN = Mistake(
-    RARE.kind,
-    f"fewer than {FEW_ROWS} rows have {{values}} in {{what}}, and all whom you invite see the job's list",
-    "if the script takes its list from your rows, write a public one instead",
+_RARE_WRITTEN = replace(
+    RARE, advice="drop these rows if the script takes the list from them; a public list shows no row, so allow that"
 )
 
 
@@ -81,7 +80,10 @@ class OwnList:
     def origin(self) -> tuple[str, dict[Any, int]] | None:
         """The name and counts of the script's column from which a written list may come; None if it needs no check."""
         values = set(self.rows)
-        return _held_column(values) if self.is_written and not (is_range(values) or _are_classes(values)) else None
+        if not self.is_written or is_range(values) or are_classes(values):
+            return None
+        column, rows = _held_column(values)
+        return column, counts_behind(values, rows)
 
     @property
     def values(self) -> list[Any]:
@@ -94,7 +96,9 @@ class OwnList:
     def rare(self) -> set[Any]:
         """The values that could single out a person."""
         holders = self.rows if self.persons is None else self.persons
-        return set() if self.is_written else {value for value, count in holders.items() if count < FEW_ROWS}
+        if self.is_written:
+            holders = {} if self.origin is None else self.origin[1]
+        return {value for value, count in holders.items() if count < FEW_ROWS}
 
     @property
     def may_be_ids(self) -> bool:
@@ -129,9 +133,18 @@ class OwnList:
         if self.is_strict and (needed := self.rare.difference(listed)):
             stop(self.rare_mistake(needed))
 
+    def in_forms_of(self, listed: Collection[Any]) -> "OwnList":
+        """Return it with each text in the form of Unicode that a list has."""
+        forms = listed_forms(self.rows, listed)
+        rows: Counter[Any] = Counter()
+        for value, count in self.rows.items():
+            rows[forms.get(value, value)] += count
+        return replace(self, rows=rows) if forms else self
+
     def rare_mistake(self, values: Iterable[Any]) -> Mistake:
         unit = "rows" if self.persons is None else "persons"
-        return replace(RARE, caller=self.caller).format(unit=unit, values=shown(values), what=self.what)
+        mistake = _RARE_WRITTEN if self.is_written else RARE
+        return replace(mistake, caller=self.caller).format(unit=unit, values=shown(values), what=self.what)
 
     def as_lists(self, values: Collection[Any]) -> Lists:
         """Return some of its values as they travel: sorted strings or whole numbers, by the names of their lists."""
@@ -177,9 +190,10 @@ class OwnList:
         """Check a written list like a column if the script holds one of its values, which may be its origin."""
         if self.origin is None:
             return
-        is_long = len(values) > MAX_WRITTEN
-        is_from_rows = check_written(values, *self.origin, self.caller, tell=stop if is_long else warn)
-        if is_long and not is_from_rows:
+        column, counts = self.origin
+        if counts:
+            verify_no_id(column, counts, f"column {column!r}", self.caller, is_written=True)
+        elif len(values) > MAX_WRITTEN:
             stop(replace(_LONG, caller=self.caller).format(count=len(values)))
 
 
@@ -217,6 +231,24 @@ class Categories(NamedTuple):
     is_written: bool
 
 
+def composed(value: Any) -> Any:
+    """Return a text in Unicode's composed form, and any other value as it is. macOS decomposes the names of files."""
+    return unicodedata.normalize("NFC", value) if isinstance(value, str) else value
+
+
+def in_one_form(values: Collection[Any]) -> list[Any]:
+    """Return one of each group of canonically equal values: the composed one, if it is among them."""
+    in_order = sorted(values, key=lambda value: (value == composed(value), repr(value)))
+    return list({composed(value): value for value in in_order}.values())
+
+
+def listed_forms(values: Iterable[Any], listed: Collection[Any]) -> dict[Any, Any]:
+    """Return the listed text for each value that a list has only in another form of Unicode."""
+    by_composed = {composed(value): value for value in listed}
+    others = set(values).difference(listed)
+    return {value: by_composed[composed(value)] for value in others if composed(value) in by_composed}
+
+
 def is_plain_list(values: Any) -> bool:
     """Return whether values count as written. `unique()` gives an array or a Series, which never do."""
     return isinstance(values, list | tuple | range) and len(set(values)) == len(values)
@@ -241,18 +273,19 @@ def is_range(values: Collection[Any]) -> bool:
     return all(isinstance(each, int) for each in values) and max(values) - min(values) < len(values)
 
 
-def check_written(
-    written: Collection[Any], column: str, rows: Mapping[Any, int], caller: str, tell: Callable[[Mistake], None] = warn
-) -> bool:
-    """Check a written list like a column's own values if these are half of it, since `unique()` may have made it."""
+def counts_behind(written: Collection[Any], rows: Mapping[Any, int]) -> dict[Any, int]:
+    """Return a column's counts of a written list's values if it has half of them, as when `unique()` has made it."""
     counts = {value: count for value, count in rows.items() if value in written}
-    if 2 * len(counts) < len(written):
-        return False
+    return {} if 2 * len(counts) < len(written) else counts
+
+
+def check_written(written: Collection[Any], column: str, rows: Mapping[Any, int], caller: str) -> None:
+    """Check an encoder's `categories=` like its column's own values, if they may come from these."""
     what = f"column {column!r}"
-    verify_no_id(column, counts, what, caller, is_written=True)
+    if counts := counts_behind(written, rows):
+        verify_no_id(column, counts, what, caller, is_written=True)
     if rare := [value for value, count in counts.items() if count < FEW_ROWS]:
-        tell(replace(_RARE_WRITTEN, caller=caller).format(values=shown(rare), what=what))
-    return True
+        stop(replace(_RARE_WRITTEN, caller=caller).format(unit="rows", values=shown(rare), what=what))
 
 
 def verify_listable(values: Sequence[Any], what: str, caller: str) -> None:
@@ -273,7 +306,7 @@ def shown(values: Iterable[Any], *, is_sorted: bool = False) -> str:
     return some(texts if is_sorted else sorted(texts))
 
 
-def _are_classes(values: set[Any]) -> bool:
+def are_classes(values: set[Any]) -> bool:
     """Return whether the script holds a dataset with these `classes`."""
     for _, held in held_objects():
         if type(held).__dictoffset__ and hasattr(type(held), "__getitem__"):

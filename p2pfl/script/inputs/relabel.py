@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.script.inputs.own_lists import shown
-from p2pfl.script.own_results import own_results
+from p2pfl.script.inputs.own_lists import listed_forms, shown
+from p2pfl.script.own_results import own_results, relabeled
 from p2pfl.script.role import own_role
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
@@ -78,7 +78,9 @@ def _relabeled(dataset: Any, classes: list[Any], lacking: set[Any]) -> Any:
             result.targets = [int(label) for part in result.datasets for label in part.targets]
     else:
         result = Relabeled(dataset, classes)
-        lacking.update(set(_names_by_label(dataset).values()) - set(classes))
+        lacking.update(name for label, name in _names_by_label(dataset).items() if result._numbers[label] == IGNORED)
+    with suppress(TypeError):  # A class with `__slots__` has no weak references.
+        relabeled.update({id(result): result, id(dataset): dataset})
     vars(result).update(classes=classes, class_to_idx={name: number for number, name in enumerate(classes)})
     return result
 
@@ -108,7 +110,9 @@ class Relabeled(Dataset[Any]):
         if getattr(dataset, "target_transform", None) is not None:
             raise InvalidConfig(f"{CALLER}: target_transform hides the labels; transform the batch's labels instead")
         new = {name: number for number, name in enumerate(classes)}
-        numbers = {label: new.get(name, IGNORED) for label, name in _names_by_label(dataset).items()}
+        names = _names_by_label(dataset)
+        forms = listed_forms(names.values(), classes)
+        numbers = {label: new.get(forms.get(name, name), IGNORED) for label, name in names.items()}
         vars(self).update(_source=dataset, _numbers=numbers)
         if (targets := getattr(dataset, "targets", None)) is not None:
             vars(self)["targets"] = self._translated(targets)

@@ -2,12 +2,13 @@
 
 import sys
 import unicodedata
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.inputs.ids import GIVE_PERSONS
-from p2pfl.script.inputs.own_lists import GAP, OwnList, shown
+from p2pfl.script.inputs.own_lists import GAP, OwnList, listed_forms, shown
 from p2pfl.script.own_results import absent_labels
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
@@ -18,6 +19,11 @@ STOPPED_SHARE = 0.05
 _SURVEY = "have all members' values collected with p2pfl propose --like TRIAL --survey"
 _LONG_TAIL = (
     f"most rows have a rare value there, as with ids, so this site lists none; if they are no ids, {GIVE_PERSONS}"
+)
+_OTHER_FORM = Mistake(
+    KIND,
+    "this site has {own!a:.60} in {what}, and the job lists that text in another form of Unicode, as {listed!a:.60}",
+    "convert the texts at all sites, as with column.str.normalize('NFC'), and propose from such a trial",
 )
 _NEW_JOB = "a continued job keeps its list, so for these values run a new trial, and propose --like it"
 
@@ -41,6 +47,7 @@ def check_unlisted(
     if own.is_label:
         absent_labels[own.name] = known - own.rows.keys() - {GAP}
     if not is_chosen:
+        stop_for_forms(own, {} if is_fixed else listed_forms(own.rows, known))
         _check_spellings(own, known, tell)
     unlisted = {value: rows for value, rows in own.rows.items() if value not in known}
     if not unlisted:
@@ -71,6 +78,13 @@ def check_unlisted(
         stop(mistake)
     else:
         tell_if_frequent(mistake, share, tell)
+
+
+def stop_for_forms(own: OwnList, forms: Mapping[Any, Any]) -> None:
+    """Stop a script that would look up texts in a list that has them in these other forms."""
+    if forms:
+        value = min(forms)
+        stop(replace(_OTHER_FORM, caller=own.caller).format(own=value, listed=forms[value], what=own.what))
 
 
 def _check_spellings(own: OwnList, listed: set[Any], tell: Callable[[Mistake], None]) -> None:
@@ -112,6 +126,8 @@ def percent(share: float) -> str:
 
 def _spelling(unlisted: Collection[Any], listed: Collection[Any]) -> str:
     """Return the advice for a value that is listed in another spelling; empty if there is none."""
+    if forms := listed_forms(unlisted, listed):
+        return f"convert {min(forms)!a:.60} to the job's form of Unicode, which is {forms[min(forms)]!a:.60}"
     by_plain_form = {_plain(value): value for value in listed if value is not GAP}
     for value in unlisted:
         if value is not GAP and _plain(value) in by_plain_form:

@@ -10,8 +10,18 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.inputs.listing import Listing
-from p2pfl.script.inputs.own_lists import GAP, OwnList, is_plain_list, persons_by_value, seems_label
+from p2pfl.script.inputs.own_lists import (
+    GAP,
+    OwnList,
+    are_classes,
+    is_plain_list,
+    listed_forms,
+    persons_by_value,
+    seems_label,
+)
+from p2pfl.script.inputs.unlisted import stop_for_forms
 from p2pfl.script.links.remote.command import via
+from p2pfl.script.own_results import union_results
 from p2pfl.script.role import ALONE, FOLDER, own_role
 from p2pfl.script.sharing.statistics import listing_for, note_result
 
@@ -25,7 +35,8 @@ def union(values: Any, *, persons: Any = None, folder: str | Path | None = None,
         items = p2pfl.union(ratings["item"])
 
     A trial collects them from its sites, and a survey from real members. A training takes them from the job's list of
-    inputs, and sends nothing. Outside a job, and in a baseline, they are this member's own.
+    inputs, and sends nothing. Outside a job, and in a baseline, they are this member's own. Texts that are canonically
+    equal in Unicode are one value, which a member gets in its own form unless it gives a dataset's `classes`.
 
     Args:
         values: strings or whole numbers. Of a Series, an array or a list with repeats, [rows], a member contributes
@@ -61,9 +72,23 @@ def union(values: Any, *, persons: Any = None, folder: str | Path | None = None,
     if persons is not None:
         own.persons = persons_by_value(cells, persons, len(cells), CALLER)
         own.persons.pop(GAP, None)
-    united = listing.united(own)
+    united = _in_own_forms(own, listing.united(own))
+    union_results.add(frozenset(united))
     if not is_outside:
         note_result(united, folder, job)
+    return united
+
+
+def _in_own_forms(own: OwnList, listed: list[Any]) -> list[Any]:
+    """Return the list so that the script finds its texts there. For a dataset's classes, `relabel` sees to that."""
+    forms = listed_forms(own.rows, listed)
+    if not forms or are_classes(set(own.rows)):
+        return listed
+    own_forms = {text: value for value, text in forms.items()}
+    united = [own_forms.get(value, value) for value in listed]
+    # A script may sort the list again, as encoders do. And it would miss one of two forms that its rows have.
+    if united != sorted(united) or len(own.in_forms_of(listed).rows) < len(own.rows):
+        stop_for_forms(own, forms)
     return united
 
 

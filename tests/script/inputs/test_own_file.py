@@ -257,7 +257,7 @@ def test_an_id_is_not_listed(name, values):
 def test_a_list_that_the_script_takes_from_its_rows_is_checked_like_them(listed):
     with pytest.raises(InvalidConfig, match=r"'who' has .* like an id"):
         listed(A.assign(who=[f"p{number}" for number in range(200)]))
-    with pytest.warns(ScriptWarning, match="fewer than 5 rows have 'rare' in column 'who'"):
+    with pytest.raises(ScriptStopped, match=r"fewer than 5 rows have 'rare' in .*a public list shows no row"):
         listed(A.assign(who=["rare"] * 4 + [*A.ward[4:]]))
 
 

@@ -13,10 +13,12 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.inputs import INPUTS_FILE, parse_inputs, verify_public
+from p2pfl.core.inputs import INPUTS_FILE, Inputs, ListedUnion, parse_inputs, verify_public
 from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.trial.torch_part import part_of
 from tests.script.inputs.processes import Folders, first_copy, member_of, surveyed, trial_of_sites
+
+COMPOSED, DECOMPOSED = "caf\xe9", "cafe\N{COMBINING ACUTE ACCENT}"
 
 
 def column(name="item", /, **rows):
@@ -95,7 +97,7 @@ def test_record_numbers_are_not_contributed(call, kind):
 )
 def test_a_rare_value_that_the_script_needs_stops_a_survey(call):
     labels = column("label", no=9, yes=4)
-    with pytest.raises(ScriptStopped, match=r"'yes'.*write the list.*drop these rows.*--allow rare-category"):
+    with pytest.raises(ScriptStopped, match=r"'yes'.*drop these rows.*write the list.*--allow rare-category"):
         surveyed(lambda: call(labels))
     p2pfl.allow("rare-category")
     with pytest.warns(p2pfl.ScriptWarning):
@@ -256,10 +258,27 @@ def test_a_survey_takes_the_many_classes_of_a_dataset_that_the_script_has_droppe
     assert len(surveyed(load)["union"]) == 300
 
 
-def test_a_long_list_from_a_column_does_not_bring_its_rare_values():
-    codes = column("code", rare=1, **{f"D{number}": 5 for number in range(120)})
-    with pytest.raises(ScriptStopped, match="'rare'"):
-        surveyed(lambda: p2pfl.union(sorted(set(codes))))
+@pytest.mark.parametrize("further", [[], ["other"]])
+@pytest.mark.parametrize("count", [3, 120])
+def test_a_list_from_a_column_does_not_bring_its_rare_values(count, further):
+    codes = column("code", rare=1, **{f"D{number}": 5 for number in range(count)})
+    with pytest.raises(ScriptStopped, match=r"'rare'.*--allow rare-category"):
+        surveyed(lambda: p2pfl.union([*sorted(set(codes)), *further]))
+    p2pfl.allow("rare-category")
+    with pytest.warns(p2pfl.ScriptWarning):
+        assert "rare" in surveyed(lambda: p2pfl.union([*sorted(set(codes)), *further]))["union"]
+
+
+def test_in_a_trial_a_listed_value_may_be_rare_if_another_site_contributes_it(tmp_path):
+    def script(items):
+        return p2pfl.union(sorted(set(items)))
+
+    sites = {"a": column(tea=9, gin=1), "b": column(tea=9, gin=5), "c": column(tea=9, rum=1)}
+    with pytest.raises(ScriptStopped, match="at c, fewer than 5 rows have 'rum'"):
+        trial_of_sites(tmp_path, script, sites)
+    assert not any(b"rum" in each.read_bytes() for each in tmp_path.glob("*.json"))
+    (tmp_path / "again").mkdir()
+    assert trial_of_sites(tmp_path / "again", script, {"a": sites["a"], "b": sites["b"]})[1] == ["gin", "tea"]
 
 
 def test_two_tables_with_one_column_s_name_both_contribute(tmp_path):
@@ -276,13 +295,11 @@ def test_a_baseline_has_the_categories_that_its_own_script_has_written(tmp_path)
     def script(items):
         return list(p2pfl.fit(OneHotEncoder(categories=[p2pfl.union(items)]), items.to_frame()).categories_[0])
 
-    alone, listed = trial_of_sites(tmp_path, script, {"a": column(tea=5), "b": column(ale=5, gin=5)})
-    assert (alone, listed) == ({"a": ["tea"], "b": ["ale", "gin"]}, ["ale", "gin", "tea"])
+    alone, listed = trial_of_sites(tmp_path, script, {"a": column(tea=99, ale=1), "b": column(ale=5, gin=5)})
+    assert (alone, listed) == ({"a": ["ale", "tea"], "b": ["ale", "gin"]}, ["ale", "gin", "tea"])
 
 
-@pytest.mark.parametrize(
-    ("own", "other"), [("cat", "Cat"), ("cat", "cat "), ("7", "7.0"), ("caf\xe9", "cafe\N{COMBINING ACUTE ACCENT}")]
-)
+@pytest.mark.parametrize(("own", "other"), [("cat", "Cat"), ("cat", "cat "), ("7", "7.0")])
 def test_a_value_that_another_site_spells_otherwise_gets_a_warning(tmp_path, own, other):
     with pytest.warns(p2pfl.ScriptWarning, match="which the model takes for another value") as caught:
         trial_of_sites(tmp_path, p2pfl.union, {"a": [own, "dog"], "b": [other, "dog"]})
@@ -298,3 +315,52 @@ def test_values_that_a_site_itself_tells_apart_get_no_warning(tmp_path):
 def test_the_refusal_of_a_binarizer_names_union(binarizer):
     with pytest.raises(InvalidConfig, match=r"Binarizer\(.*p2pfl\.union\("):
         surveyed(lambda: p2pfl.fit(binarizer(), column(tea=5)))
+
+
+def relabeled_folders(classes):
+    dataset = Folders(*classes)
+    united = p2pfl.union(dataset.classes)
+    return united, p2pfl.relabel(dataset, united).targets[::2]
+
+
+@pytest.mark.parametrize(("first", "second"), [(COMPOSED, DECOMPOSED), (DECOMPOSED, COMPOSED)])
+def test_a_class_in_two_forms_of_unicode_is_one(tmp_path, first, second):
+    trial_of_sites(tmp_path, relabeled_folders, {"a": [first], "b": ["caff", second]})
+    for form in (first, second):
+        with member_of(tmp_path):
+            assert relabeled_folders([form]) == (["caff", COMPOSED], [1])
+
+
+def test_a_form_that_all_sites_have_stays(tmp_path):
+    assert trial_of_sites(tmp_path, p2pfl.union, {"a": [DECOMPOSED], "b": [DECOMPOSED]})[1] == [DECOMPOSED]
+
+
+def test_a_stored_list_with_both_forms_keeps_its_two_classes(tmp_path):
+    stored = Inputs(format=1, unions=(ListedUnion(name="union", values=(DECOMPOSED, COMPOSED)),))
+    (tmp_path / INPUTS_FILE).write_bytes(stored.content())
+    for label, form in enumerate((DECOMPOSED, COMPOSED)):
+        with member_of(tmp_path), pytest.warns(p2pfl.ScriptWarning, match="takes for another value"):
+            assert relabeled_folders([form]) == ([DECOMPOSED, COMPOSED], [label])
+
+
+def test_a_script_finds_its_own_texts_in_the_union(tmp_path):
+    sites = {"a": column(**{COMPOSED: 5, "tea": 5}), "b": column(**{DECOMPOSED: 5})}
+    assert trial_of_sites(tmp_path, p2pfl.union, sites)[1] == [COMPOSED, "tea"]
+    with member_of(tmp_path):
+        assert p2pfl.union(sites["b"]) == [DECOMPOSED, "tea"]
+
+
+@pytest.mark.parametrize(
+    ("script", "own"),
+    [
+        (p2pfl.union, {DECOMPOSED: 5, COMPOSED: 5}),
+        (lambda rows: p2pfl.union(rows.replace("tea", "caff")), {DECOMPOSED: 5}),
+        (lambda rows: p2pfl.fit(OneHotEncoder(handle_unknown="ignore"), rows.to_frame()), {DECOMPOSED: 1, "tea": 999}),
+    ],
+    ids=["both forms", "another order", "encoder"],
+)
+def test_a_script_that_would_miss_its_form_is_stopped(tmp_path, script, own):
+    with first_copy(tmp_path):
+        script(column(**{COMPOSED: 5, "tea": 5}))
+    with member_of(tmp_path), pytest.raises(ScriptStopped, match=r"another form of Unicode.*normalize"):
+        script(column(**own))
