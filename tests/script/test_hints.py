@@ -156,6 +156,34 @@ def test_a_dataset_that_was_not_relabeled_is_still_compared():
     assert list(digests_of(classifier(), pooled=[[*CLASSES, "rust"]], train=Folders(CLASSES))) == ["train.classes"]
 
 
+class Wrapper(Dataset):
+    def __init__(self, inner):
+        self.inner = inner
+        self.classes = inner.classes
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        lambda: {"forgotten": Folders(CLASSES[1:])},
+        lambda: {"forgotten": DataLoader(Subset(Folders(CLASSES[::-1]), [0]))},
+        lambda: {"train": p2pfl.relabel(Folders(CLASSES[1:]), CLASSES), "forgotten": Folders(CLASSES[1:])},
+    ],
+)
+def test_a_dataset_that_is_not_numbered_like_the_union_stops_without_any_digest(monkeypatch, variables):
+    monkeypatch.setattr(joined, "fitted_for", lambda _: [CLASSES])
+    with pytest.raises(ScriptStopped, match=r"dataset forgotten.*p2pfl\.relabel.*--allow other-names"):
+        join_with(classifier(), {}, variables())
+
+
+def test_datasets_whose_labels_are_right_go_on(monkeypatch):
+    monkeypatch.setattr(joined, "fitted_for", lambda _: [CLASSES])
+    raw, translated = Wrapper(Folders(CLASSES[1:])), Folders(CLASSES[1:])
+    translated.target_transform = lambda label: label + 1
+    datasets = [raw, p2pfl.relabel(raw, CLASSES), translated, Folders(CLASSES[:2]), Folders(["none", *CLASSES])]
+    assert join_with(classifier(), {}, {"datasets": datasets}) == []
+
+
 @pytest.mark.parametrize("selection", [COLUMNS, frame(COLUMNS)])
 def test_a_frames_order_is_excused_if_the_script_selects_by_names_in_one_order(selection):
     digests = digests_of(classifier(), table=frame([*COLUMNS, "ill"]), inputs=selection)

@@ -1,8 +1,12 @@
 """A script that prepares a table by itself is stopped for a transformer of its own, and else warned."""
 
 import copy
+import json
+import os
 import warnings
 import weakref
+from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -15,15 +19,21 @@ from sklearn.feature_selection import SelectFromModel, VarianceThreshold
 from sklearn.impute import KNNImputer, SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import LabelEncoder, Normalizer, OneHotEncoder, StandardScaler, TargetEncoder
+from sklearn.preprocessing import LabelBinarizer, LabelEncoder, Normalizer, OneHotEncoder, StandardScaler, TargetEncoder
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms.hints import HintTerms
+from p2pfl.node.disk.trial_files import JOB_FILE, write_hints
 from p2pfl.script import joined
+from p2pfl.script.frameworks import weights_of
+from p2pfl.script.hints.at_join import look_at_variables
+from p2pfl.script.role import EVENTS_FILE, Role
 from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.variables import held_objects
+from p2pfl.trial.hints import common_names
 from tests.script.small_loop import own_folder  # noqa: F401 - a fixture
 from tests.script.stand_in import StandIn
 
@@ -225,3 +235,61 @@ def test_an_encoder_may_number_the_users_of_a_personal_table_only():
         item_encoder = copy.deepcopy(user_encoder)  # noqa: F841 - the script holds it
         with pytest.raises(ScriptStopped, match="item_encoder"):
             p2pfl.join("bank", model)
+
+
+def hints_of_trial(folder, *prepares, has_sites=True):
+    """Let federated copies that hold these transformers join, as a trial does. Return the job's digests."""
+    (folder / JOB_FILE).touch()
+    model, records = nn.Linear(3, 1), []
+    for index, prepare in enumerate(prepares):
+        role = Role(str(folder), "federated", index, 3, None, 0, 0, f"site-{index}" if has_sites else "")
+        role.folder.mkdir()
+        held = prepare()  # noqa: F841 - the script holds it
+        with StandIn(model, 1).as_peer() as peer, mock.patch.dict(os.environ, role.environment()):
+            look_at_variables(weights_of(model, []), peer.terms().charter, [], None, [], has_totals=False)
+        last_event = (role.folder / EVENTS_FILE).read_text().splitlines()[-1]
+        records.append(SimpleNamespace(names=json.loads(last_event)["digests"]))
+        write_hints(folder, hints := HintTerms(names=common_names(records)))
+    return hints
+
+
+def binarizer(classes=10):
+    return LabelBinarizer().fit(range(classes))
+
+
+def test_a_transformer_that_is_equal_at_all_sites_is_excused_in_their_job_too(tmp_path):
+    hints = hints_of_trial(tmp_path, binarizer, binarizer, binarizer)
+    assert list(hints.names) == ["sklearn.held"]
+    with StandIn(model := nn.Linear(3, 1), 1).as_peer(hints=hints):
+        held = binarizer()
+        p2pfl.join("bank", model).close()
+        held = binarizer(9)  # noqa: F841 - the script holds it
+        with pytest.raises(ScriptStopped, match=r"never feeds the model.*--allow local-inputs is right"):
+            p2pfl.join("bank", model)
+
+
+@pytest.mark.parametrize(
+    ("first", "other"),
+    [
+        (binarizer, lambda: binarizer(9)),
+        (binarizer, lambda: None),
+        (lambda: None, binarizer),
+        (lambda: KNNImputer().fit(numbers()), lambda: KNNImputer().fit(numbers() + 1)),
+        (
+            lambda: [binarizer(), StandardScaler().fit(numbers())],
+            lambda: [binarizer(), StandardScaler().fit(-numbers())],
+        ),
+    ],
+)
+def test_one_that_differs_at_a_site_stops_the_trial_and_gets_no_digest(tmp_path, first, other):
+    with pytest.raises(ScriptStopped, match="in the variable held"):
+        hints_of_trial(tmp_path, first, other)
+    p2pfl.allow("local-inputs")
+    (tmp_path / "again").mkdir()
+    with pytest.warns(p2pfl.ScriptWarning):
+        assert not hints_of_trial(tmp_path / "again", first, other).names
+
+
+def test_copies_that_have_loaded_the_same_rows_excuse_nothing(tmp_path):
+    with pytest.raises(ScriptStopped, match="LabelBinarizer"):
+        hints_of_trial(tmp_path, binarizer, binarizer, has_sites=False)

@@ -2,14 +2,25 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.terms.hints import MAX_VARIABLES
 from p2pfl.script.hints.columns import has_numbers_for, input_frames
 from p2pfl.script.hints.names import digests_for_job, names_in
-from p2pfl.script.hints.same_names import other_names
+from p2pfl.script.hints.same_names import not_relabeled, other_names
 from p2pfl.script.hints.source import hints_for
-from p2pfl.script.mistakes.local_inputs import ADVICE_UNDER_DP, ADVICE_UNDER_DP_SGD, OWN_TABLE, own_transformer
+from p2pfl.script.mistakes.local_inputs import (
+    ADVICE_UNDER_DP,
+    ADVICE_UNDER_DP_SGD,
+    HINT_PREFIX,
+    OWN_TABLE,
+    OWN_TRANSFORMER,
+    Transformers,
+    digest_of,
+    own_transformers,
+)
 from p2pfl.script.model.sizes import Sizes, sizes_of
 from p2pfl.script.model.weights import Weights
 from p2pfl.script.role import own_role
@@ -38,20 +49,24 @@ def look_at_variables(
         has_totals: whether it has summed numbers, which a transformer of its own may hold.
 
     Raises:
-        ScriptStopped: it has a transformer of its own, or other names than the job.
+        ScriptStopped: it has a transformer of its own, a dataset that it should have relabeled, or other names than
+            the job.
     """
     if same is not None and not same:
         _report({})
         return
     held = list(walk(scopes()))
     sizes = sizes_of(weights, personal)
-    if mistake := own_transformer(held, sizes, pooled, same):
+    transformers = own_transformers(held, sizes, pooled, same)
+    if mistake := _unequal_transformer(transformers, charter):
         if charter.is_private_script:
             stop(replace(mistake, kind="inputs-without-noise", advice=ADVICE_UNDER_DP_SGD))
         else:
             tell = warn if has_totals else stop
             tell(_advised_for(charter, mistake))
-    compared = _compare_names(held, sizes, charter, pooled)
+    if forgotten := not_relabeled(held, pooled):
+        stop(forgotten)
+    compared = _compare_names(held, sizes, charter, pooled, transformers)
     if mistake or same or pooled or _is_baseline():
         return
     width = sizes.first.size
@@ -61,7 +76,24 @@ def look_at_variables(
         warn_of_table(_advised_for(charter, OWN_TABLE.format(name=frames[0].path[0])))
 
 
-def _compare_names(held: Sequence[Held], sizes: Sizes, charter: Charter, pooled: Sequence[Any]) -> Collection[str]:
+def _unequal_transformer(transformers: Transformers, charter: Charter) -> Mistake | None:
+    """Return the mistake for a transformer that is not known to be equal at all sites."""
+    role = own_role()
+    if role is not None and role.site and charter.privacy is None and (role.mode != "federated" or role.index == 0):
+        return None  # The other sites' federated copies compare theirs with the first's.
+    digests = hints_for(charter).names or {}
+    for name, own in transformers.items():
+        if name not in digests or digests[name] != digest_of(own):
+            return own[0][1]
+    lacking = [name for name in digests if name.startswith(HINT_PREFIX) and name not in transformers]
+    if lacking and role is not None:
+        return OWN_TRANSFORMER.format(kind="transformer at the first site", name=lacking[0].removeprefix(HINT_PREFIX))
+    return None
+
+
+def _compare_names(
+    held: Sequence[Held], sizes: Sizes, charter: Charter, pooled: Sequence[Any], transformers: Transformers
+) -> Collection[str]:
     """Return the variables that members compare. A trial's copy also reports its digests."""
     role = own_role()
     digests = hints_for(charter).names or {}
@@ -73,7 +105,13 @@ def _compare_names(held: Sequence[Held], sizes: Sizes, charter: Charter, pooled:
         stop(mistake)
     if role is None:
         return digests
-    digests = digests_for_job(found) if role.index == 0 else {names.variable: names.digest for names in found}
+    # Without sites, all copies have loaded the same rows, so that equal transformers show nothing.
+    fitted = {name: digest_of(own) for name, own in transformers.items() if role.site}
+    if role.index == 0:
+        digests = dict(islice((fitted | digests_for_job(found)).items(), MAX_VARIABLES))
+    else:  # What differs from the first's, or is a transformer that this site lacks, stays out of the job.
+        lacking = {name: "" for name in digests if name.startswith(HINT_PREFIX)}
+        digests = lacking | fitted | {names.variable: names.digest for names in found}
     _report(digests)
     return digests
 

@@ -13,7 +13,7 @@ from functools import cached_property
 from numbers import Integral
 from typing import Any, Literal
 
-from p2pfl.core.terms.hints import MAX_VARIABLES, VARIABLE
+from p2pfl.core.terms.hints import VARIABLE
 from p2pfl.script.hints.columns import gives_inputs, is_frame, selects_inputs
 from p2pfl.script.model.sizes import FEWEST_ROWS, SPARE_ROWS, Layer, Sizes, shares_word, table_for
 from p2pfl.script.variables import Held, attributes_of, is_a, walk
@@ -62,7 +62,7 @@ def names_in(held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], wanted: 
 
 
 def digests_for_job(found: Sequence[Names]) -> dict[str, str]:
-    return {names.variable: names.digest for names in [names for names in found if names.fits][:MAX_VARIABLES]}
+    return {names.variable: names.digest for names in found if names.fits}
 
 
 class _Search:
@@ -76,7 +76,7 @@ class _Search:
         self._sizes = sizes._replace(first=Layer("", 0)) if has_fitted_inputs else sizes
         has_columns = self._sizes.first.size > 1
         self._frames = {id(each.value): each.value for each in held if has_columns and is_frame(each.value)}
-        self._datasets = {each.path: classes for each in held if (classes := _classes_of(each.value))}
+        self._datasets = {each.path: classes for each in held if (classes := classes_of(each.value))}
         # What has been relabeled, or has given its classes for that, keeps this site's own.
         relabeled = [each.path for each in held if is_a(each.value, "p2pfl.script.inputs.relabel", "Relabeled")]
         self._compared_datasets = [] if encoders else relabeled or list(self._datasets)
@@ -161,7 +161,7 @@ def _are_files(numbers: Numbers) -> bool:
     return all(map(_FILE_NAME.search, names)) or any(os.sep in name and os.path.lexists(name) for name in names)
 
 
-def _classes_of(value: Any) -> Numbers | None:
+def classes_of(value: Any) -> Numbers | None:
     """Return the classes of a dataset, if they are texts."""
     kind = type(value)
     if not (is_a(value, "torch.utils.data", "Dataset") or hasattr(kind, "__getitem__")) or issubclass(kind, type):

@@ -1,12 +1,16 @@
-"""Stops a script whose classes, vocabulary or columns differ from those of the job's trial."""
+"""Stops a script whose classes, vocabulary or columns differ from those of the job's trial, or from a union."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
+from typing import Any
 
 from p2pfl.core.text import printable
-from p2pfl.script.hints.names import Names
+from p2pfl.script.hints.names import Names, classes_of
+from p2pfl.script.inputs.own_lists import composed
 from p2pfl.script.model.sizes import table_remedy
+from p2pfl.script.own_results import relabeled
+from p2pfl.script.variables import Held, attributes_of, walk
 from p2pfl.script.warning import Mistake
 
 OTHER_CLASSES = Mistake(
@@ -31,6 +35,12 @@ OTHER_COLUMNS = replace(
     advice="{trial}select the columns by one written list, as in frame[FEATURES], or prepare them with "
     "p2pfl.fit(transformer, frame)",
 )
+NOT_RELABELED = replace(
+    OTHER_CLASSES,
+    problem="the dataset {variable} numbers its classes otherwise than the result of p2pfl.union, so its labels stand "
+    "for other classes",
+    advice="before join, replace it by p2pfl.relabel(dataset, classes), or delete it if its labels are not used",
+)
 _SHOWN = 8
 _MISTAKES = {"dataset": OTHER_DATASET, "classes": OTHER_CLASSES, "rows": OTHER_ROWS, "columns": OTHER_COLUMNS}
 _AMONG_MEMBERS = "use the proposer's, in the same order, or agree on a job from a new trial of a mended script: "
@@ -50,6 +60,21 @@ def other_names(found: Sequence[Names], digests: Mapping[str, str], *, is_trial:
                 remedy=table_remedy(names.layer, names.variable),
                 trial="" if is_trial else _AMONG_MEMBERS,
             )
+    return None
+
+
+def not_relabeled(held: Sequence[Held], pooled: Sequence[Any]) -> Mistake | None:
+    """Return the mistake for a dataset whose classes are in a union at other positions, unless `relabel` has had it."""
+    unions = [list(map(composed, each)) for each in pooled if isinstance(each, list)]
+    excused = {id(each.value) for each in walk([{str(key): each for key, each in relabeled.items()}])}
+    for each in held if unions else ():
+        # A `target_transform` may translate the labels.
+        if id(each.value) in excused or attributes_of(each.value).get("target_transform") is not None:
+            continue
+        own = list(map(composed, classes_of(each.value) or ()))
+        related = [union for union in unions if own and set(own).issubset(union)]
+        if related and not any(union[: len(own)] == own for union in related):
+            return NOT_RELABELED.format(variable=each.name)
     return None
 
 

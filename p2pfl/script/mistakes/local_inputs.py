@@ -1,8 +1,10 @@
 """Notices a script that prepares its inputs or labels by itself, so that they may differ between members."""
 
+import hashlib
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from secrets import token_hex
 from typing import Any
 
 import numpy as np
@@ -11,20 +13,25 @@ from p2pfl.script.model.sizes import Sizes, table_for
 from p2pfl.script.variables import Held, walk
 from p2pfl.script.warning import Mistake
 
+HINT_PREFIX = "sklearn."
+"""Among a job's digests, it marks the variables that hold transformers."""
+Transformers = dict[str, list[tuple[Any, Mistake]]]
+"""By their variable's name among those digests, each with the mistake that it is if members' differ."""
+_UNUSED = "if it never feeds the model, as one for a metric, --allow local-inputs is right"
 OWN_TRANSFORMER = Mistake(
     "local-inputs",
     "the script has fitted its own {kind}, in the variable {name}, so the same row may give other inputs at each "
     "member, which spoils the average",
     "fit it on all members' rows with p2pfl.fit(transformer, rows); if all load the same one, put its fitted "
     "values into same=; if it numbers this site's own users, name their table in training.options.personal; if it is "
-    "meant to be local, pass same={{}}",
+    "meant to be local, pass same={{}}; " + _UNUSED,
 )
 OWN_FEATURES = replace(
     OWN_TRANSFORMER,
     problem="the script has fitted its own {kind}, in the variable {name}, so the model may get other features at each "
     "member, which spoils the average",
     advice="give all members one written list of features, or for words p2pfl.fit(make_pipeline(HashingVectorizer(), "
-    "TfidfTransformer()), texts); if it is meant to be local, pass same={{}}",
+    "TfidfTransformer()), texts); if it is meant to be local, pass same={{}}; " + _UNUSED,
 )
 OWN_TABLE = replace(
     OWN_TRANSFORMER,
@@ -35,34 +42,53 @@ OWN_TABLE = replace(
 )
 ADVICE_UNDER_DP = (
     "under differential privacy, select the columns by a written list, scale by constants, and give p2pfl.fit only "
-    "encoders with written categories; if it is meant to be local, pass same={}"
+    "encoders with written categories; if it is meant to be local or never feeds the model, pass same={}"
 )
 ADVICE_UNDER_DP_SGD = (
     "it also voids epsilon, because one row changes the inputs of all; scale by constants, and give p2pfl.fit only "
-    "encoders with written categories; if it was fitted on public rows, pass same={}"
+    "encoders with written categories; if it never feeds the model or was fitted on public rows, pass same={}"
 )
 _STATELESS = {"Binarizer", "FunctionTransformer", "Normalizer", "PolynomialFeatures"}
 _CHOOSING = ("sklearn.feature_selection.", "sklearn.decomposition.", "sklearn.feature_extraction.")
 _OF_NO_VALUES = ("feature_names_in_", "n_samples_seen_", "n_bins_", "references_", "drop_idx_")
 
 
-def own_transformer(held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], same: Any) -> Mistake | None:
-    """Return the mistake if the script holds a transformer with fitted values that are not `pooled` or in `same`."""
+def own_transformers(held: Sequence[Held], sizes: Sizes, pooled: Sequence[Any], same: Any) -> Transformers:
+    """Return the transformers whose fitted values are not `pooled` or in `same`."""
     if "sklearn" not in sys.modules:
-        return None
+        return {}
     own = [(each, OWN_TRANSFORMER) for each in held if _depends_on_rows(each.value)]
     own += [(each, OWN_FEATURES) for each in held if _chooses_features(each.value, sizes.first.size)]
     if not own:
-        return None
+        return {}
     shared = [each.value for each in walk([{"pooled": list(pooled)}])]
     agreed = set(_leaves([same, [each for each in pooled if isinstance(each, list | tuple)]]))
     agreed.update(_leaves([_fitted_values(each) for each in shared if _is_of_sklearn(each)]))
+    by_variable: Transformers = {}
     for each, mistake in own:
         values = [leaves for array in _fitted_values(each.value) if (leaves := set(_leaves(array)))]
         is_agreed = any(leaves <= agreed for leaves in values)
         if not (is_agreed or any(each.value is part for part in shared) or _is_for_personal_layer(each, sizes)):
-            return mistake.format(kind=type(each.value).__name__, name=each.path[0])
-    return None
+            named = mistake.format(kind=type(each.value).__name__, name=each.path[0])
+            by_variable.setdefault(HINT_PREFIX + each.path[0][:100], []).append((each.value, named))
+    return by_variable
+
+
+def digest_of(transformers: Sequence[tuple[Any, Mistake]]) -> str:
+    """Return a digest of what they have learned."""
+    states = [(type(each).__name__, _state_of(each)) for each, _ in transformers]
+    try:
+        return hashlib.sha256(sys.modules["joblib"].hash(states, "sha1").encode()).hexdigest()
+    except Exception:  # noqa: BLE001 - A script's own class may hold anything, and then equals no other.
+        return token_hex()
+
+
+def _state_of(transformer: Any) -> dict[str, Any]:
+    """Return its attributes without the number of rows, and without plain parameters, which change between releases."""
+    state = {key: value for key, value in vars(transformer).items() if key != "n_samples_seen_" and not callable(value)}
+    return {
+        key: value for key, value in state.items() if key.endswith("_") or not (value is None or np.isscalar(value))
+    }
 
 
 def _is_of_sklearn(value: Any) -> bool:
