@@ -154,7 +154,10 @@ def train(task: str, how: str, sites: Sequence[str], epochs: int, seed: int) -> 
 def trial(task: str, how: str, epochs: int, seed: int) -> dict[str, Any]:
     """Return each site's rows of a trial."""
     own = ["--only", task, "--how", how, "--epochs", str(epochs), "--seed", str(seed), "--site", "{site}"]
-    command = [sys.executable, "-m", "p2pfl", "run", __file__, "--sites", ",".join(SITES), "--run", "trial", "--", *own]
+    command = [sys.executable, "-m", "p2pfl", "run", __file__, "--sites", ",".join(SITES), "--run", "trial"]
+    if how == "written":  # The list is public, but a site may have few rows of one of its codes.
+        command += ["--allow", "rare-category"]
+    command += ["--", *own]
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
         return dict(json.loads(Path(folder, "trial", "comparison.json").read_text())["sites"])
