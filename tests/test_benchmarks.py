@@ -41,6 +41,7 @@ TINY = {
     "ranks": "--megabytes 1 --rounds 2",
     "real_tables": "--seeds 1 --only progression",
     "round": "--repeats 1",
+    "same_rows": "--simulated 1 --real 1",
     "scoring": "--people 600 --columns 5 --requests 8 --clients 4 --trees 2",
     "script_mistakes": "--rounds 2 --every 50",
     "script_passing": "--megabytes 4 --rounds 2",
