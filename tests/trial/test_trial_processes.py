@@ -205,7 +205,6 @@ with p2pfl.join(model=model, evaluate=evaluate) as federation:
 def test_weighted_sites_stop_at_the_model_that_is_best_over_all_examples():
     Path("train.py").write_text(SITES)
     stopping = ["--set", "training.monitor=mse", "--set", "training.patience=2"]
-    stopping += ["--allow", "worse-result"]  # The best model over all examples is far from that of n.
     output_of(start("--sites", "n,s,e", "--weighted", *stopping, "--run", "trial", "--", "{site}"))
     result = json.loads(Path("trial/comparison.json").read_text())
     assert (result["best_round"], result["shared"]["mse"]["rounds"]) == (2, [0, 1, 2, 3, 4])
@@ -213,7 +212,8 @@ def test_weighted_sites_stop_at_the_model_that_is_best_over_all_examples():
     assert result["shared"]["mse"]["last"] == pytest.approx(29.5 - 4.9**2, rel=1e-3)
     of_site = {row: metrics["mse"]["last"] for row, metrics in result["sites"]["n"].items()}
     assert of_site == {"local-only": 0, "federated": pytest.approx(3.9**2, rel=1e-3)}
-    assert any(warning.startswith("n: the result has mse 15.2") for warning in result["warnings"])
+    assert result["warnings"] == [], "two examples reject nothing"
+    assert any("n: the model is little or no better than the initial one" in note for note in result["notes"])
 
 
 def test_sites_on_a_ring_pool_their_statistics():

@@ -14,6 +14,7 @@ import torch
 from p2pfl import Consortium, join, save_model, secure_sum
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, encode_entry
+from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.shared_values import EVALUATIONS, FINAL, write_values
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.jobs.training.own_result import lacks_baseline
@@ -159,7 +160,8 @@ def test_a_finished_job_keeps_the_verdict_and_the_curve(member, tmp_path, federa
     consortium = Consortium(member)
     plan = replace(plan_for(consortium, consortium.jobs()[0].id, None), run=str(tmp_path))
     charter = plan.terms.charter
-    RoundLog(tmp_path, charter, "bank-a", plan=None, resume=None).note(Evaluated(0, {"loss": 9}))
+    RoundLog(tmp_path, charter, "bank-a", plan=None, resume=None)
+    note_figures(tmp_path, modes={"loss": "min"})
     last = Evaluated(4, {"loss": federated, "examples": 500})
     events = [Evaluated(0, {"loss": 9}), last, PeerFinished("done", 4, agreed=True)]
     (tmp_path / TRACE_FILE).write_text("".join(f"{encode_entry(Entry(0, 0, 0, event)).strip()}\n" for event in events))
