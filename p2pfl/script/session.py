@@ -393,7 +393,8 @@ class Session:
                 message = self.evaluation.compute(request, stage)
             else:
                 self.watch.note_request(request, is_global=self.is_global)
-                message = self._statistics.evaluate(self.evaluation, request, stage)
+                which = "an earlier job's best model" if request.is_of_earlier_job else stage
+                message = self._statistics.evaluate(self.evaluation, request, which)
                 self.watch.note_metrics(self.evaluation.counted)
 
     def _train(self, request: Train) -> Generator[int, None, TrainAnswer]:

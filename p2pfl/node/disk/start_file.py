@@ -33,6 +33,7 @@ from p2pfl.node.disk.run_files import (
     MODEL_FILE,
     OFFERED_FILE,
     OWN_BEST_FILE,
+    SET_ASIDE_FILE,
     START_FILE,
 )
 from p2pfl.node.disk.store import link, make_folder, replace_durably, sha256_of
@@ -83,7 +84,7 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
     make_folder(following)
     if last_model := first_file(previous, MODEL_FILE, CARRIED_FILE):
         link(last_model, following / CARRIED_FILE)
-    for name in (BEST_FILE, OWN_BEST_FILE, HELD_OUT_FILE):
+    for name in (BEST_FILE, OWN_BEST_FILE, SET_ASIDE_FILE, HELD_OUT_FILE):
         if (previous / name).exists():
             link(previous / name, following / name)
     _carry_contributors(previous, following)

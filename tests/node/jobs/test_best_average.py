@@ -144,6 +144,22 @@ def test_a_chain_of_continued_jobs_is_judged_by_the_best_model_of_all(tmp_path, 
     assert problems == [None, f"the result has accuracy 0.7 {earlier}", f"the result has accuracy 0.8 {earlier}", None]
 
 
+@pytest.mark.parametrize("wrong_months", [1, 2])
+def test_months_with_wrong_labels_do_not_cost_a_member_its_best_model(tmp_path, wrong_months):
+    months = [(0.5, 0.97, 0.95), *[(0.6, 0.4, 0.3)] * wrong_months, (0.3, 0.5, 0.7)]
+    for month, accuracies in enumerate(months):
+        run = tmp_path / str(month)
+        run.mkdir()
+        peer = scripted(run, rounds=2, charter=str(month))
+        if 1 <= month <= wrong_months:
+            peer.trainer.evaluate = lambda model: {"accuracy": 1 - float(model[0]), "examples": 300}
+        if month:
+            carry_best(tmp_path / str(month - 1), run, peer.federation.charter, with_model=True)
+        best = trained(peer, accuracies)
+    assert best == 0.97
+    assert "the best model of the earlier jobs had 0.97" in fault_of(peer).problem
+
+
 @pytest.mark.parametrize("has_missed_all", [False, True])
 def test_a_script_that_has_missed_the_end_gives_the_verdict_its_figures_afterwards(tmp_path, has_missed_all):
     peer = scripted(tmp_path, rounds=2)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
@@ -35,12 +36,13 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.due_comparison import read_due
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.own_figures import note_figures, read_figures
-from p2pfl.node.disk.run_files import MODEL_FILE, own_best_file
+from p2pfl.node.disk.run_files import MODEL_FILE, SET_ASIDE_FILE, own_best_file
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.disk.store import read_bytes, replace_durably
+from p2pfl.node.disk.store import link, read_bytes, replace_durably
 from p2pfl.node.jobs.training.ending import NOT_JUDGED, REJECTED, add_to_model, mark_unjudged
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
 from p2pfl.node.jobs.training.own_result import judgment_of
+from p2pfl.node.jobs.training.script.steps import metrics_of_earlier
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
@@ -92,7 +94,7 @@ class OwnBest:
         self._charter = peer.federation.charter
         self._run = peer.home.run_path
         self._path = self._run / own_best_file(self._charter.training.monitor)
-        self._best = self._stored()
+        self._best = self._stored(self._path)
         self._continues = read_figures(self._run).continues or self._charter.continues is not None
         self._next_look = 0
         """After how many rounds the next look is due."""
@@ -100,10 +102,10 @@ class OwnBest:
         """The warning about the last look that has failed, if any; see `_noting_failure`."""
         self.last_round = peer.plan.rounds - 1
 
-    def _stored(self) -> _Seen | None:
+    def _stored(self, path: Path) -> _Seen | None:
         """Return the best model from before a restart, or of an earlier job, if there is one of the right size."""
         peer = self._peer
-        with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "numpy") as file:
+        with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(path, "numpy") as file:
             about = file.metadata() or {}
             if file.get_slice("model").get_shape() == [peer.trainer.size] and is_stored_global(peer.plan, about):
                 # After a liar is removed, training may go on from the average that it has ruined, and only the model
@@ -133,12 +135,36 @@ class OwnBest:
         best = self._best
         if best is None or best.is_measured:
             return
-        with self._noting_failure(), safe_open(self._path, "numpy") as file:
+        with self._noting_failure():
+            self._best = self._measured_anew(self._path, best, model, metrics)
+            if best.is_carried and self._best.is_measured:
+                self._keep_best_of_earlier_jobs(self._best)
+
+    def _measured_anew(
+        self, path: Path, seen: _Seen, model: Vector | None = None, metrics: Metrics | None = None
+    ) -> _Seen:
+        """Return a stored model as measured on today's rows, or `seen` if the script is gone."""
+        with safe_open(path, "numpy") as file:
             stored: Vector = file.get_tensor("model")
-            if metrics is None or model is None or not np.array_equal(stored, model):
-                metrics = self._peer.trainer.evaluate(stored)
-            if metrics:  # A script may be gone.
-                self._best = replace(self._measured(best.rounds, stored, metrics), is_carried=best.is_carried)
+        if metrics is None or model is None or not np.array_equal(stored, model):
+            trainer = self._peer.trainer
+            metrics = metrics_of_earlier(trainer, stored) if seen.is_carried else trainer.evaluate(stored)
+        return replace(self._measured(seen.rounds, stored, metrics), is_carried=seen.is_carried) if metrics else seen
+
+    def _keep_best_of_earlier_jobs(self, carried: _Seen) -> None:
+        """Keep a month with wrong labels at this member from costing it the best model of the months before."""
+        path = self._run / SET_ASIDE_FILE
+        modes = self._modes(carried.metrics)
+        if (stored := self._stored(path)) is not None:
+            older = self._measured_anew(path, stored)
+            if not is_as_good(carried.metrics, older.metrics, modes):
+                link(path, self._path)
+                path.unlink()
+                self._best = older
+                return
+        on_its_own_rows = json.loads(metadata_in(self._path).get("metrics", "{}"))
+        if (judgment := judge(carried.metrics, on_its_own_rows, modes)) is not None and judgment.is_rejected:
+            link(self._path, path)
 
     def judge(self, last: Vector, metrics: Metrics, *, is_done: bool) -> tuple[str, ...]:
         """Note the figures of the model with which the run ends, and return warnings about it, which have no figure.

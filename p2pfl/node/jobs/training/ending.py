@@ -11,7 +11,15 @@ from p2pfl.core.text import counted, round_text
 from p2pfl.core.trace import TOO_FEW_TRAINED, Note, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.own_figures import note_figures, read_figures
-from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, HELD_OUT_FILE, MODEL_FILE, OWN_BEST_FILE, own_best_file
+from p2pfl.node.disk.run_files import (
+    AVERAGE_FILE,
+    BEST_FILE,
+    HELD_OUT_FILE,
+    MODEL_FILE,
+    OWN_BEST_FILE,
+    SET_ASIDE_FILE,
+    own_best_file,
+)
 from p2pfl.node.disk.start_file import first_file, metadata_in, write_over
 from p2pfl.node.disk.store import link, make_folder
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
@@ -98,7 +106,11 @@ def end_trace_of_fetched(home: Home, rounds: int) -> None:
 def carry_best(earlier_run: Path, run: Path, charter: Charter, *, with_model: bool) -> None:
     """Give a training the best average and the held-out rows of the earlier training that it continues."""
     best = first_file(earlier_run, OWN_BEST_FILE, BEST_FILE) if with_model else None
-    sources = {own_best_file(charter.training.monitor): best, HELD_OUT_FILE: first_file(earlier_run, HELD_OUT_FILE)}
+    sources = {
+        own_best_file(charter.training.monitor): best,
+        SET_ASIDE_FILE: first_file(earlier_run, SET_ASIDE_FILE) if with_model else None,
+        HELD_OUT_FILE: first_file(earlier_run, HELD_OUT_FILE),
+    }
     for name, source in sources.items():
         if source is not None and not (run / name).exists():
             make_folder(run)

@@ -151,6 +151,8 @@ class Evaluate:
     """Whether it also asks for the values of the job's metrics, or of all if the job lists none."""
     lacks_average: bool = False
     """Whether the last of those rounds ended without an average at this member."""
+    is_of_earlier_job: bool = False
+    """Whether the model is the best one of an earlier job, with which the result will be compared."""
 
 
 @dataclass

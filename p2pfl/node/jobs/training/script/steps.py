@@ -57,6 +57,17 @@ def metrics_after(rounds: int, trainer: Trainer, model: Vector) -> dict[str, flo
     return trainer.evaluate(model)
 
 
+def metrics_of_earlier(trainer: Trainer, model: Vector) -> dict[str, float]:
+    """Evaluate an earlier job's model. If a script does that, it says so with the metrics."""
+    if not isinstance(steps := trainer.steps, ScriptSteps):
+        return trainer.evaluate(model)
+    steps.is_of_earlier_job = True
+    try:
+        return trainer.evaluate(model)
+    finally:
+        steps.is_of_earlier_job = False
+
+
 def before_steps(trainer: Trainer, evaluate: Callable[[], None], traits: Traits) -> None:
     """Call `evaluate` before the next local steps. A script evaluates while its peer computes their start."""
     # With early stopping, the trainer itself needs the metrics first.
@@ -139,6 +150,8 @@ class ScriptSteps(LocalSteps):
         """How many global averages have had this member's update. Rounds that no longer matter count, too."""
         self.after_rounds: int | None = None
         """For `Evaluate.after_rounds`."""
+        self.is_of_earlier_job = False
+        """For `Evaluate.is_of_earlier_job`."""
         self.round_without_average: int | None = None
         """The latest training round that gave this member no average, from 0."""
         self._evaluated: tuple[bytes, dict[str, float]] | None = None
@@ -269,6 +282,7 @@ class ScriptSteps(LocalSteps):
         while link is not None and answer is None and link.has_script() and link.hello.evaluates:
             request = Evaluate(self._tensors(vector, link), after_rounds=after_rounds, shares=shares)
             request.lacks_average = after_rounds is not None and after_rounds - 1 == self.round_without_average
+            request.is_of_earlier_job = self.is_of_earlier_job
             answer = link.ask(request, Evaluated)
         return answer
 
