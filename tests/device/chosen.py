@@ -1,7 +1,9 @@
 """The device of these tests and their scripts, which `TEST_DEVICE` names: `simulated`, `gpu`, or any name of torch."""
 
 import os
+from contextlib import contextmanager
 
+import pytest
 import torch
 
 from p2pfl.learning.devices import accelerators
@@ -18,3 +20,18 @@ def _device(name):
 
 
 DEVICE = _device(os.environ["TEST_DEVICE"])
+needs_cuda = pytest.mark.skipif(DEVICE.type != "cuda", reason="only CUDA has this")
+
+
+@contextmanager
+def with_float64():
+    """Let the simulated device have float64, as CUDA does. A `GradScaler` needs it."""
+    if DEVICE.type != simulated.NAME:
+        yield
+        return
+    switch = simulated.counter("has_float64")
+    before, switch.value = switch.value, 1
+    try:
+        yield
+    finally:
+        switch.value = before

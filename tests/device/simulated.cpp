@@ -2,10 +2,13 @@
 // of GPU: it refuses the CPU's tensors and generators, as CUDA does, and float64, as MPS does. As on CUDA, a value
 // out of range in a kernel makes the device unusable.
 #include <ATen/EmptyTensor.h>
+#include <ATen/autocast_mode.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <ATen/native/CPUFallback.h>
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
+#include <ATen/ops/convolution.h>
+#include <ATen/ops/convolution_backward.h>
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/unfold_native.h>
 #include <ATen/ops/view_native.h>
@@ -18,6 +21,7 @@ extern "C" {
 int64_t waits = 0;         // how often the CPU has needed a result of the device
 int64_t copied_bytes = 0;  // within the device
 int64_t assertions = 0;    // that kernels have tripped
+int64_t has_float64 = 0;
 }
 
 namespace {
@@ -29,6 +33,11 @@ constexpr DispatchKeySet KEYS(DispatchKey::PrivateUse1);
 constexpr size_t MAX_BYTES = size_t(1) << 32;
 optional<Generator> generator;
 thread_local int open_kernels = 0;  // A kernel's own copies are not counted.
+
+struct Open {
+  Open() { open_kernels++; }
+  ~Open() { open_kernels--; }
+};
 
 struct Memory : Allocator {
   DataPtr allocate(size_t bytes) override {
@@ -64,7 +73,7 @@ struct Hooks : PrivateUse1HooksInterface {
 } hooks;
 
 ScalarType supported(optional<ScalarType> type) {
-  TORCH_CHECK_TYPE(dtype_or_default(type) != kDouble, "this device has no float64");
+  TORCH_CHECK_TYPE(has_float64 || dtype_or_default(type) != kDouble, "this device has no float64");
   return dtype_or_default(type);
 }
 
@@ -136,10 +145,7 @@ void run_kernel(const c10::OperatorHandle& operation, torch::jit::Stack* stack) 
     torch::jit::peek(*stack, *index, operation.schema().arguments().size()) = generator;
   }
   waits += name == "aten::_local_scalar_dense" || name == "aten::equal" || name == "aten::nonzero";
-  struct Open {
-    Open() { open_kernels++; }
-    ~Open() { open_kernels--; }
-  } open;
+  Open open;
   try {
     native::cpu_fallback(operation, stack);
   } catch (const c10::Error& error) {
@@ -149,12 +155,43 @@ void run_kernel(const c10::OperatorHandle& operation, torch::jit::Stack* stack) 
   }
 }
 
+// The CPU has no kernels under the names that torch gives the convolutions of another device.
+Tensor convolve(const Tensor& input, const Tensor& weight, const optional<Tensor>& bias, IntArrayRef stride,
+                IntArrayRef padding, IntArrayRef dilation, bool transposed, IntArrayRef more, int64_t groups) {
+  Open open;
+  auto own_bias = bias && bias->defined() ? optional(on_host(*bias)) : std::nullopt;
+  return convolution(on_host(input), on_host(weight), own_bias, stride, padding, dilation, transposed, more, groups)
+      .to(input.device());
+}
+
+std::tuple<Tensor, Tensor, Tensor> convolve_back(const Tensor& slopes, const Tensor& input, const Tensor& weight,
+                                                 IntArrayRef stride, IntArrayRef padding, IntArrayRef dilation,
+                                                 bool transposed, IntArrayRef more, int64_t groups,
+                                                 std::array<bool, 3> wanted) {
+  Open open;
+  auto [a, b, c] = convolution_backward(on_host(slopes), on_host(input), on_host(weight), slopes.size(1), stride,
+                                        padding, dilation, transposed, more, groups, wanted);
+  auto back = [&](const Tensor& each) { return each.defined() ? each.to(input.device()) : each; };
+  return {back(a), back(b), back(c)};
+}
+
 TORCH_LIBRARY(simulated, library) {
   library.def("use_generator", [](optional<Generator> own) { generator = own; });
 }
 
 TORCH_LIBRARY_IMPL(_, PrivateUse1, library) {
   library.fallback(torch::CppFunction::makeFromBoxedFunction<&run_kernel>());
+}
+
+TORCH_LIBRARY_IMPL(_, AutocastPrivateUse1, library) { library.fallback(torch::CppFunction::makeFallthrough()); }
+
+TORCH_LIBRARY_IMPL(aten, AutocastPrivateUse1, m) {  // The macros need this name.
+  KERNEL_PRIVATEUSEONE(linear, lower_precision_fp)
+  KERNEL_PRIVATEUSEONE(conv1d, lower_precision_fp)
+  KERNEL_PRIVATEUSEONE(conv2d, lower_precision_fp)
+  KERNEL_PRIVATEUSEONE(scaled_dot_product_attention, lower_precision_fp)
+  KERNEL_PRIVATEUSEONE(layer_norm, fp32)
+  KERNEL_PRIVATEUSEONE(cross_entropy_loss, fp32)
 }
 
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
@@ -166,6 +203,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   library.impl("as_strided", native::as_strided_tensorimpl);
   library.impl("view", native::view);
   library.impl("_reshape_alias", native::_reshape_alias);
+  library.impl("convolution_overrideable", convolve);
+  library.impl("convolution_backward_overrideable", convolve_back);
   library.impl("unfold", native::unfold);
   library.impl("set_.source_Storage", with_storage);
   library.impl("set_.source_Storage_storage_offset", with_view);

@@ -24,7 +24,7 @@ def library():
         path.parent.mkdir(parents=True, exist_ok=True)
         of_torch = Path(torch.__file__).parent
         unfinished = path.with_suffix(f".{os.getpid()}")
-        options = ["-std=c++20", "-shared", "-fPIC", "-DAT_PER_OPERATOR_HEADERS", f"-I{of_torch}/include"]
+        options = ["-std=c++20", "-shared", "-fPIC", f"-I{of_torch}/include"]
         links = [f"-L{of_torch}/lib", "-lc10", "-ltorch_cpu"]
         subprocess.run([os.environ.get("CXX", "g++"), *options, SOURCE, *links, "-o", unfinished], check=True)
         unfinished.replace(path)
@@ -43,7 +43,7 @@ def register():
         current_device=lambda: 0,
         device_count=lambda: 1,
         device=nullcontext,
-        get_amp_supported_dtype=lambda: [torch.bfloat16],
+        get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
         _is_in_bad_fork=lambda: False,
         manual_seed=generator.manual_seed,
         manual_seed_all=generator.manual_seed,
@@ -61,5 +61,5 @@ def _batch_norm(inputs, weight, bias, mean, variance, *options):
 
 
 def counter(name):
-    """Return `waits`, `copied_bytes` or `assertions`, whose `value` can be read and set."""
+    """Return a global variable of `simulated.cpp`, whose `value` can be read and set."""
     return ctypes.c_int64.in_dll(library(), name)

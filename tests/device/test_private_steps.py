@@ -9,7 +9,7 @@ from torch.utils.data import Subset, TensorDataset
 
 from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
 from tests.device import simulated
-from tests.device.chosen import DEVICE
+from tests.device.chosen import DEVICE, needs_cuda
 from tests.device.private import engine as any_engine
 
 pytestmark = pytest.mark.long
@@ -110,3 +110,17 @@ def test_a_step_copies_no_frozen_tensor_and_with_public_shapes_seldom_waits(publ
     private.step()
     assert copied.value < model.base.weight.nbytes
     assert (waits.value < 64) == public_shapes
+
+
+@needs_cuda
+def test_a_step_takes_no_memory_for_a_frozen_base():
+    blocks = (nn.Sequential(nn.Linear(2048, 2048), nn.LayerNorm(2048)) for _ in range(16))
+    base = nn.Sequential(*blocks).requires_grad_(False)
+    model = nn.Sequential(nn.Linear(8, 2048), base, nn.Linear(2048, 4)).to(DEVICE, torch.bfloat16)
+    private = engine(model, TensorDataset(TOKENS[:2].bfloat16(), LABELS[:2]), batch_size=2)
+    private.step()
+    held = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    private.step()
+    assert torch.cuda.max_memory_allocated() - held < sum(each.nbytes for each in base.parameters()) / 4
+    assert torch.cuda.memory_allocated() <= held
