@@ -198,9 +198,10 @@ class ExampleGradients:
             model.state.protected(),
             in_mode(self._model, training=False),
         ):
-            precision = max(
-                torch.finfo(each.dtype).eps for each in self._model.parameters() if each.is_floating_point()
-            )
+            dtypes = {each.dtype for each in self._model.parameters() if each.is_floating_point()}
+            if not self._parameters[0].is_cpu:  # Autocast and TF32 round more coarsely than the parameters show.
+                dtypes.add(torch.bfloat16)
+            precision = max(torch.finfo(dtype).eps for dtype in dtypes)
             return is_loss_a_mean(lambda batches: model.loss_of(*self._sent(batches)), self._examples, seed, precision)
         return True
 
