@@ -282,6 +282,7 @@ def parsed_options() -> argparse.Namespace:
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, or the source in this folder")
     parser.add_argument("--rounds", type=int, default=Job.rounds, help="at least 3; 8 time two periods of spectral")
     parser.add_argument("--training-seconds", type=float, default=Job.training_seconds, help="at least, in a round")
+    parser.add_argument("--millions", type=float, help="of weights, in place of the shape's")
     parser.add_argument("--timeline", action="store_true", help="print the stages of one member's wait")
     return parser.parse_args()
 
@@ -305,6 +306,8 @@ def main() -> None:
                 job = replace(
                     SHAPES[shape], mbits=mbits, rounds=options.rounds, training_seconds=options.training_seconds
                 )
+                if options.millions:
+                    job = replace(job, weights=round(1e6 * options.millions))
                 print(label := f"{shape}, {f'{mbits:g} Mbit/s' if mbits else 'loopback'}")
                 figures[label] = measured = {}
                 for way, environment in ways.items():

@@ -147,10 +147,10 @@ def magnitude(values: NDArray[np.float32]) -> np.float32:
     """Return the largest absolute value of `values` [n]; 0 if there is none, and NaN if any value is."""
     loops = compiled(values)
     if loops is None:
-        return np.float32(np.abs(extremes(values)).max())
+        return np.float32(float(np.abs(extremes(values)).max()))
     if (parts := parts_for(values.nbytes)) == 1:
         return np.float32(loops.magnitude(values))
-    return np.float32(np.max(over_parts(lambda part: loops.magnitude(values[part]), len(values), parts)))
+    return np.float32(float(np.max(over_parts(lambda part: loops.magnitude(values[part]), len(values), parts))))
 
 
 def aligned(rows: int, columns: int, word: np.dtype[Any]) -> Array:

@@ -102,6 +102,8 @@ class Session:
         self._length: tuple[int | None, int] = (None, 1)
         self.is_global = False
         self._last_round: int | None = None
+        self._answered_round: int | None = None
+        """The round of the last update, while `keep` still has the states that went with it."""
         self.position = Position()
         self._rounds = self._all_rounds()
         self._paid_request: Train | None = None
@@ -200,6 +202,7 @@ class Session:
             if self.private is not None:
                 self.private.guard.admit(unlisted)
         self.has_started = True
+        self._answered_round = None
         self._tensors.loss_buffers.begin()
         self._rounds.close()
         self._rounds = self._all_rounds()
@@ -415,6 +418,7 @@ class Session:
         self._replaced.note_trained(request, answer)
         self._statistics.store(request.round)
         self.evaluation.forget()
+        self._answered_round = request.round
         return answer
 
     def _begin_round(self, request: Train) -> None:
@@ -441,6 +445,9 @@ class Session:
 
     def _restore(self, request: Train) -> None:
         """After a restart, give the objects in `keep` their stored states."""
+        if request.lost_keep is not None and request.lost_keep == self._answered_round:
+            request.kept = b""  # Only the connection was lost. The peer gets the newer states with the next update.
+        self._answered_round = None
         if request.kept:
             self._kept.restore(bytes(request.kept))
             self.batches.restore(self.position.batch_places or ())

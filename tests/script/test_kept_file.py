@@ -15,6 +15,7 @@ from p2pfl.core.upload_log import Checkpoint
 from p2pfl.node.disk import kept_file
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.kept_file import KeptFile
+from p2pfl.node.jobs.training.script import channel
 from p2pfl.node.jobs.training.script.channel import KEPT_IN_MEMORY, Channel
 
 MODEL = np.zeros(3, np.float32)
@@ -42,13 +43,32 @@ def test_a_large_state_is_never_in_memory_and_leaves_no_file_without_a_checkpoin
     with ThreadPoolExecutor() as pool:
         pool.submit(script.send, {"kept": [state[:7], state[7:]]})
         tracemalloc.start()
-        kept = peer.receive(tmp_path)["kept"]
+        kept = peer.receive(tmp_path)["kept"].result()
         content = kept.content()
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
     assert peak < 2 * KEPT_IN_MEMORY
     assert content == state
     del kept
+    peer.close()
+    assert not stored(tmp_path)
+
+
+def test_a_script_that_freezes_amid_its_state_counts_as_gone(tmp_path, monkeypatch):
+    class Frozen:
+        def __len__(self):
+            return KEPT_IN_MEMORY
+
+        def __buffer__(self, _):
+            assert peer.receive(tmp_path)["kept"].result() is None
+            return memoryview(bytes(KEPT_IN_MEMORY))
+
+    monkeypatch.setattr(channel, "KEPT_SECONDS", 0.0)
+    script, peer = map(Channel, socket.socketpair())
+    with pytest.raises(ConnectionError):
+        script.send({"kept": [b"a", Frozen()]})
+    with pytest.raises(ConnectionError):
+        peer.receive(tmp_path)
     assert not stored(tmp_path)
 
 

@@ -15,6 +15,7 @@ import math
 import struct
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -104,6 +105,13 @@ class _LazyPart:
         return self._elsewhere.bytes_of(self._place)
 
 
+@dataclass(frozen=True)
+class Later:
+    """A text among the values of an `Encoding`, for which only `finish` waits."""
+
+    text: Callable[[], str]
+
+
 class Encoding:
     """`encode` that does not wait for copies from a GPU. The values may change as soon as it is made.
 
@@ -112,42 +120,43 @@ class Encoding:
 
     def __init__(self, values: dict[str, object], what: str, constants: Sequence[Tensor] = ()) -> None:
         tensors: list[Tensor] = []
-        self._head = json.dumps(_packed(values, tensors, what)).encode()
+        self._head = _packed(values, tensors, what)
         self._lock = threading.Lock()
         device = next((tensor.device for tensor in tensors if has_streams(tensor.device)), None)
-        # The parts of the bytes; or until `finish`, a function that waits for the copies from the GPU.
+        # The tensors' bytes; or until `finish`, a function that waits for the copies from the GPU.
         self._content: list[bytes | memoryview] | Callable[[], list[Tensor]]
         if device is not None:
             self._content = fetch(tensors, device)
         elif shared := set(constants):
-            self._content = _parts(self._head, [each if each in shared else each.detach().clone() for each in tensors])
+            self._content = _contents([each if each in shared else each.detach().clone() for each in tensors])
         else:
-            self._content = [_joined(self._head, tensors)]
+            self._content = [b"".join(_contents(tensors))]
 
     def finish(self) -> list[bytes | memoryview]:
         """Wait for the copies, free their memory, and return the parts of the bytes. Any thread may call this."""
         with self._lock:
             if not isinstance(self._content, list):
-                self._content = [_joined(self._head, self._content())]
-            return self._content
+                self._content = [b"".join(_contents(self._content()))]
+            head = json.dumps(self._head, default=lambda later: later.text()).encode()
+            return [*_parts(head, []), *self._content]
 
     def __call__(self) -> bytes:
-        """Return the bytes. A single part is not copied."""
+        """Return the bytes."""
         return b"".join(self.finish())
 
 
-def _joined(head: bytes, tensors: list[Tensor]) -> bytes:
-    return b"".join(_parts(head, tensors))
-
-
 def _parts(head: bytes, tensors: list[Tensor]) -> list[bytes | memoryview]:
-    return [struct.pack("<I", len(head)), head, *(raw_of(each).data.data for each in to_cpu(tensors))]
+    return [struct.pack("<I", len(head)), head, *_contents(tensors)]
+
+
+def _contents(tensors: list[Tensor]) -> list[bytes | memoryview]:
+    return [raw_of(each).data.data for each in to_cpu(tensors)]
 
 
 def _packed(value: object, tensors: list[Tensor], where: str) -> object:
     """Return `value` in types that JSON has, and append its tensors to `tensors`."""
     match value:
-        case None | bool() | int() | float() | str():
+        case None | bool() | int() | float() | str() | Later():
             return value
         case bytes():
             return ["bytes", _packed(torch.from_numpy(np.frombuffer(bytearray(value), np.uint8)), tensors, where)]

@@ -8,6 +8,7 @@ Each call of `train` applies the last round's average, and then proposes the nex
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -81,7 +82,7 @@ class RoundWork:
         lr: the learning rate.
         count: the planned number of steps. `gradient` and `steps` replace it with the number that they made.
         stepped: the result of the last of these calls.
-        before_steps: is called when `steps` begins.
+        before_steps: gets the start when `steps` begins.
         movement: if it is set, `moved` is the most that any of these calls has changed.
     """
 
@@ -104,7 +105,7 @@ class RoundWork:
         self._trainable = trainable
         self._terms = terms
         self._context = context
-        self.before_steps: Callable[[], None] = lambda: None
+        self.before_steps: Callable[[Vector], None] = lambda _: None
         self.movement: Movement | None = None
         self.moved = Moved.NOTHING
 
@@ -165,7 +166,7 @@ class RoundWork:
                     gradient = gradient + beta * m if nesterov else m.clone()
                 parameter.grad = gradient
 
-        self.before_steps()
+        self.before_steps(_to_vector(x))
         self.stepped = self._steps.run(_to_vector(x), self._terms.round, self._terms.goes_on, change_gradients)
         self.count = self.stepped.steps
         if self.movement is not None:
@@ -368,9 +369,9 @@ class AlgorithmRounds(Rounds):
         local = RoundWork(self._steps, self._trainable, terms, self._steps.rate, self._context, fills_out=is_own)
         local.movement = self._movement
         before = state if isinstance(self._algorithm, Plugin) and self._algorithm.has_own_missed else None
-        if self._starts_ahead:  # Free the copy of the average as soon as the start has been made of it.
+        if self._starts_ahead:
             del start
-            local.before_steps = state.clear
+            local.before_steps = partial(self._begin_steps, state)
         state, request = self._algorithm.propose(state, local, self._space)
         if not hasattr(local, "stepped"):
             raise InvalidConfig(f"{self._algorithm.name}.propose must call local.steps or local.gradient on real peers")
@@ -395,6 +396,10 @@ class AlgorithmRounds(Rounds):
         if self._starts_ahead and self._shared.indices is None:  # The state does not have this vector.
             return trained
         return replace(trained, vector=self._join((torch.from_numpy(trained.vector), *trackers)))
+
+    def _begin_steps(self, before: State, start: Vector) -> None:
+        before.clear()  # This frees the copy of the average, of which the start has been made.
+        self.note_start(start)
 
     def _context(self, terms: RoundTerms) -> RoundContext:
         names = {name for name, _ in self._steps.model.named_parameters() if not self._algorithm.stays(name)}

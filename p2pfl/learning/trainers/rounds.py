@@ -90,6 +90,8 @@ class Rounds:
         self._clip_norm = clip_norm
         self._exempt = exempt
         self._movement = Movement(steps)
+        self.note_start: Callable[[Vector], None] = lambda _: None
+        """See `Trainer.watch_starts`."""
         self.layout = VectorLayout(model=layout(steps.model).size)
 
     def begin(self, initial: Vector) -> Vector:

@@ -193,6 +193,10 @@ class Trainer:
         """Return the model after a round without an average, with any step that the algorithm then makes alone."""
         return self._rounds.model_after_miss(self._encoding.received(vector))
 
+    def watch_starts(self, note: Callable[[Vector], None]) -> None:
+        """Let `note` get each start, float32 [size], that the next state will have unchanged, when the steps begin."""
+        self._rounds.note_start = note
+
     def note_late_average(self, round: int, average: Vector) -> None:
         """Take note of a round's average that lacks this peer's update. Another thread may be training meanwhile.
 

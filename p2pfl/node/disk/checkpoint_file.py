@@ -5,17 +5,18 @@
 `p2pfl.core.upload_log.Checkpoint` describes the parts. Vectors are float32 in little endian. Nothing is unpickled,
 so a file from elsewhere cannot run code. Format 2 has the round's results after the update, and ends with SHA-256.
 Format 4 is format 3 with the hash of a `KeptFile` in its head, which earlier releases would overlook.
+In format 5, the head may also name a `KeptFile` with bytes that are left out of the trainer's state, and their place.
 """
 
 import hashlib
 import json
 import os
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -26,6 +27,7 @@ from p2pfl.core.moved import Moved
 from p2pfl.core.upload_log import (
     Checkpoint,
 )
+from p2pfl.node.disk.kept_file import KeptFile, new_hash
 from p2pfl.node.disk.state_file import (
     INVALID_JSON_VALUE,
     Foreign,
@@ -37,6 +39,7 @@ from p2pfl.node.disk.store import store_failed
 
 FORMAT = 3
 FORMAT_WITH_KEPT = 4
+FORMAT_WITH_START = 5
 CHECKPOINT_MAGIC = b"p2pfl checkpoint\n"
 HEAD_BYTES = 1 << 12
 """Largest size of a head. It holds a handful of numbers and names."""
@@ -51,11 +54,23 @@ TrainerState = bytes | list[bytes | memoryview] | None
 """A trainer's bytes, if it has any. In parts, they spare a copy of an algorithm's vectors."""
 
 
+class StoredStart(NamedTuple):
+    """The `KeptFile` with this hash has the bytes that belong at `offset` in a trainer's state."""
+
+    digest: str
+    offset: int
+
+
 # Writing
 
 
 def encode_checkpoint(
-    owner: Owner, checkpoint: Checkpoint, trainer: TrainerState, records: int, kept: str | None = None
+    owner: Owner,
+    checkpoint: Checkpoint,
+    trainer: TrainerState,
+    records: int,
+    kept: str | None = None,
+    start: StoredStart | None = None,
 ) -> Iterator[bytes | memoryview]:
     """Yield the content of a checkpoint's file piece by piece, without copying the vectors.
 
@@ -65,12 +80,18 @@ def encode_checkpoint(
         trainer: the trainer's state, if there is any.
         records: how many records the upload log has had so far.
         kept: the hash of the `KeptFile` that belongs to the trainer's state.
+        start: what is left out of `trainer`.
     """
-    return _with_hash(_parts(owner, checkpoint, trainer, records, kept))
+    return _with_hash(list(_parts(owner, checkpoint, trainer, records, kept, start)))
 
 
 def _parts(
-    owner: Owner, checkpoint: Checkpoint, trainer: TrainerState, records: int, kept: str | None
+    owner: Owner,
+    checkpoint: Checkpoint,
+    trainer: TrainerState,
+    records: int,
+    kept: str | None,
+    start: StoredStart | None,
 ) -> Iterator[bytes | memoryview]:
     state = trainer if isinstance(trainer, list) else [trainer or b""]
     head = {
@@ -94,6 +115,8 @@ def _parts(
         head["moved"] = checkpoint.moved
     if kept is not None:
         head |= {"format": FORMAT_WITH_KEPT, "kept": kept}
+    if start is not None:
+        head |= {"format": FORMAT_WITH_START, "start": start}
     encoded = json.dumps(head).encode()
     # Padding aligns the vectors, so that a mapped file can be used as an array.
     encoded += b" " * (-(_PREFIX_BYTES + len(encoded)) % _ALIGNMENT)
@@ -113,16 +136,17 @@ def _bytes_of(vector: NDArray[np.float32]) -> memoryview:
     return np.ascontiguousarray(vector, "<f4").view(np.uint8).data
 
 
-def _slices(content: bytes | memoryview) -> Iterator[memoryview]:
+def slices_of(content: bytes | memoryview) -> Iterator[memoryview]:
+    """Yield the bytes in pieces of `SLICE`."""
     view = memoryview(content)
     return (view[start : start + SLICE] for start in range(0, len(view), SLICE))
 
 
-def _with_hash(parts: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:
+def _with_hash(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
     """Yield the parts in slices, and then the hash of all of them."""
-    digest = blake3()
+    digest = new_hash() if sum(map(len, parts)) > SLICE else blake3()
     for part in parts:
-        for piece in _slices(part):
+        for piece in slices_of(part):
             digest.update(piece)
             yield piece
     yield digest.digest()
@@ -185,29 +209,51 @@ def read_checkpoint(
         written.
 
     Raises:
-        Unusable: the file is damaged, belongs to another owner, or is of another model.
+        Unusable: the file or its `StoredStart` is damaged, or it belongs to another owner, or is of another model.
     """
     try:
         with path.open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
-            checkpoint, trainer, records = _read(_HashingReader(file), size, owner, parameters)
+            checkpoint, trainer, head = _read(_HashingReader(file), size, owner, parameters)
     except OSError as error:
         raise Unusable(f"cannot be read: {error.strerror}") from error
     if checkpoint.round != number:
         raise Unusable(f"was renamed: it is the checkpoint of round {checkpoint.round}")
-    return checkpoint, trainer, records
+    if head.start is not None:
+        trainer = _with_start(trainer or b"", head.start, path.parent)
+    return checkpoint, trainer, head.records
+
+
+def _with_start(trainer: bytes, start: StoredStart, folder: Path) -> bytes:
+    file = KeptFile(folder, start.digest)
+    file.verify()
+    rest = memoryview(trainer)
+    return b"".join((rest[: start.offset], file.content(), rest[start.offset :]))
 
 
 def kept_named_by(path: Path) -> str | None:
-    """Return the hash of a checkpoint's `KeptFile`; None if it has none, or its head is damaged.
+    """Return the hash of the `KeptFile` with a checkpoint's `keep`; None if it has none, or its head is damaged.
 
     Raises:
         OSError: the file cannot be read.
     """
-    with path.open("rb") as file, suppress(*INVALID_JSON_VALUE):
-        length = int.from_bytes(file.read(_PREFIX_BYTES)[-4:], "little")
-        return bytes.fromhex(json.loads(file.read(min(length, HEAD_BYTES)))["kept"]).hex()
+    with suppress(*INVALID_JSON_VALUE):
+        return bytes.fromhex(_unchecked_head(path)["kept"]).hex()
     return None
+
+
+def files_named_by(path: Path) -> set[str | None]:
+    """Return the hashes of all of a checkpoint's `KeptFile`s. Raises as `kept_named_by` does."""
+    named = {kept_named_by(path)}
+    with suppress(*INVALID_JSON_VALUE):
+        named.add(str(_unchecked_head(path)["start"][0]))
+    return named
+
+
+def _unchecked_head(path: Path) -> Any:
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(_PREFIX_BYTES)[-4:], "little")
+        return json.loads(file.read(min(length, HEAD_BYTES)))
 
 
 class _HashingReader:
@@ -219,7 +265,7 @@ class _HashingReader:
 
     def fill(self, target: memoryview) -> None:
         """Read as many bytes as `target` has."""
-        for piece in _slices(target):
+        for piece in slices_of(target):
             got = 0
             while got < len(piece):
                 count = self._file.readinto(piece[got:])
@@ -263,6 +309,7 @@ class _Head(NamedTuple):
     mixed: bool
     moved: Moved
     owner: Owner
+    start: StoredStart | None
 
     @property
     def body_bytes(self) -> int:
@@ -280,7 +327,7 @@ class _Head(NamedTuple):
 def _parse_head(encoded: bytes) -> _Head:
     try:
         head = json.loads(encoded)
-        verify_format(head, FORMAT_WITH_KEPT)
+        verify_format(head, FORMAT_WITH_START)
         return _Head(
             format=head["format"],
             parameters=int(head["parameters"]),
@@ -295,15 +342,20 @@ def _parse_head(encoded: bytes) -> _Head:
             mixed=bool(head.get("mixed", True)),
             moved=Moved(head.get("moved", Moved.PARAMETERS)),
             owner=Owner.of(head),
+            start=_start_of(*head["start"]) if "start" in head else None,
         )
     except INVALID_JSON_VALUE as error:
         raise Unusable("is damaged in its head") from error
 
 
+def _start_of(digest: str, offset: int) -> StoredStart:
+    return StoredStart(bytes.fromhex(digest).hex(), int(offset))
+
+
 def _read(
     file: _HashingReader, size: int, owner: Owner, parameters: int | None
-) -> tuple[Checkpoint, bytes | None, int]:
-    """Read a file of `size` bytes; return what `read_checkpoint` does."""
+) -> tuple[Checkpoint, bytes | None, _Head]:
+    """Read a file of `size` bytes. The trainer's state lacks any `StoredStart`."""
     if file.read(len(CHECKPOINT_MAGIC)) != CHECKPOINT_MAGIC:
         raise Unusable("is not a checkpoint, or its first bytes are damaged")
     (length,) = struct.unpack("<I", file.read(4))
@@ -336,4 +388,4 @@ def _read(
     checkpoint = Checkpoint(
         Round(head.round), base, update, head.released, mixed=head.mixed, join=join, ranges=ranges, moved=head.moved
     )
-    return checkpoint, trainer, head.records
+    return checkpoint, trainer, head

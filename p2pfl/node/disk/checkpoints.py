@@ -2,7 +2,7 @@
 
     state/ledger                every record, such as `Uploading` or `Voted`, since the oldest checkpoint
     state/round-12.checkpoint   the model and the trainer as they were before round 12; the newest two are kept
-    state/<hash>.keep           large states of a script's `keep`, which a checkpoint names; see `kept_file.py`
+    state/<hash>.keep           a script's `keep` or a round's start, which a checkpoint names; see `kept_file.py`
 
 Two guarantees hold. A record survives a crash of the machine once `Checkpoints.persist` has returned. And
 `Checkpoints.open` never accepts damaged state: it finds everything, or says in one line which file is wrong.
@@ -17,8 +17,10 @@ cut exactly between two records that are younger than every checkpoint, this pee
 
 import os
 import threading
+from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,13 +40,17 @@ from p2pfl.core.upload_log import (
     Uploading,
     resume,
 )
+from p2pfl.node.disk.background import in_background
 from p2pfl.node.disk.checkpoint_file import (
     MappedCheckpoint,
+    StoredStart,
     TrainerState,
     encode_checkpoint,
+    files_named_by,
     kept_named_by,
     map_checkpoint,
     read_checkpoint,
+    slices_of,
 )
 from p2pfl.node.disk.kept_file import SUFFIX, KeptFile
 from p2pfl.node.disk.locks import try_lock
@@ -102,6 +108,8 @@ class Checkpoints:
         self._parameters = parameters
         self._keep = keep
         self._writing = threading.Lock()
+        self._ahead: tuple[NDArray[np.float32], Future[KeptFile]] | None = None
+        """The last vector of `store_ahead`. While it is held, no other can have its address."""
 
     @classmethod
     def open(
@@ -169,6 +177,15 @@ class Checkpoints:
         """The records in the upload log: all since the oldest checkpoint, and in any case the last one of each kind."""
         return self._log.contents.records
 
+    def store_ahead(self, start: NDArray[np.float32]) -> None:
+        """Begin to write a vector, float32 [n], that never changes, and that a later trainer's state has as a part.
+
+        That state's checkpoint then only names the file, and raises any error of this write.
+        """
+        if start.nbytes >= LARGE:
+            pieces = slices_of(start.data.cast("B"))
+            self._ahead = start, in_background(lambda: KeptFile.receive(self._folder, pieces).synced())
+
     def persist(
         self, record: Record, trainer: TrainerState = None, kept: KeptFile | None = None
     ) -> MappedCheckpoint | None:
@@ -208,10 +225,14 @@ class Checkpoints:
                 raise OutOfTurn(f"a checkpoint of shape {list(vector.shape)} for a model of [{self._parameters}]")
         path = checkpoint_path(self._folder, checkpoint.round)
         log = self._log
+        # No restart needs the results. They only leave the memory, and so need no hash and no wait for the disk.
+        are_large = sum(result.nbytes for result in checkpoint.results) >= LARGE
+        results = in_background(partial(mapped_bytes, checkpoint.results, self._folder)) if are_large else None
+        trainer, start = self._without_start(trainer)
         if kept is not None:
             kept.make_durable()
         digest = None if kept is None else kept.digest
-        replace_durably(path, encode_checkpoint(log.owner, checkpoint, trainer, log.contents.total, digest))
+        replace_durably(path, encode_checkpoint(log.owner, checkpoint, trainer, log.contents.total, digest, start))
         rounds = sorted({*self._rounds, checkpoint.round})
         self._rounds = rounds[-self._keep :]
         log.prune(oldest=self._rounds[0], newest=checkpoint.round)
@@ -226,13 +247,27 @@ class Checkpoints:
         self._damaged = []
         _remove_unnamed_states(self._folder)
         mapped = map_checkpoint(path, checkpoint)
-        if sum(result.nbytes for result in checkpoint.results) < LARGE:
-            return mapped
-        # No restart needs the results. They only leave the memory, and so need no hash and no wait for the disk.
-        return mapped._replace(results=np.asarray(mapped_bytes(checkpoint.results, self._folder)))
+        return mapped if results is None else mapped._replace(results=np.asarray(results.result()))
+
+    def _without_start(self, trainer: TrainerState) -> tuple[TrainerState, StoredStart | None]:
+        """Take the vector of `store_ahead` out of a state that has it, and make its file durable."""
+        ahead = self._ahead
+        if ahead is None or not isinstance(trainer, list):
+            return trainer, None
+        vector, writing = ahead
+        offset = 0
+        for place, part in enumerate(trainer):
+            own = np.frombuffer(part, np.uint8)
+            if own.nbytes == vector.nbytes and own.ctypes.data == vector.ctypes.data:
+                file = writing.result()
+                file.make_durable()
+                return [*trainer[:place], *trainer[place + 1 :]], StoredStart(file.digest, offset)
+            offset += own.nbytes
+        return trainer, None
 
     def close(self) -> None:
         """Close the files and unlock the folder. May be called again."""
+        self._ahead = None
         self._log.close()
         if self._lock >= 0:
             os.close(self._lock)
@@ -274,7 +309,7 @@ def _remove_unnamed_states(folder: Path) -> None:
     """Delete each `KeptFile` that no checkpoint names; none if a checkpoint cannot be read."""
     with suppress(OSError):
         for file in list(folder.glob(f"*{SUFFIX}")):
-            if all(kept_named_by(path) != file.stem for _, path in checkpoint_paths(folder)):
+            if all(file.stem not in files_named_by(path) for _, path in checkpoint_paths(folder)):
                 remove_file(file)
 
 

@@ -1,10 +1,12 @@
-"""Large states of a script's `keep`, in files of the state folder. AdamW's alone is twice as large as the model.
+"""Large parts of a checkpoint that are known before it, in files of the state folder.
 
-A state arrives in a temporary file. The first checkpoint that needs it makes it durable as `<its BLAKE3>.keep`, and
+These are the states of a script's `keep`, of which AdamW's alone is twice as large as the model, and a round's start.
+A part arrives in a temporary file. The first checkpoint that needs it makes it durable as `<its BLAKE3>.keep`, and
 names that hash. The file is deleted after the last checkpoint that names it.
 """
 
 import mmap
+import os
 import tempfile
 import threading
 import weakref
@@ -16,11 +18,20 @@ from typing import Self
 
 from blake3 import blake3
 
+from p2pfl.core.cores import POOL
 from p2pfl.node.disk.state_file import Unusable
 from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder, with_writeback, write_all
 from p2pfl.node.disk.tensor_file import PIECE_BYTES
 
 SUFFIX = ".keep"
+_HASHING_CORES = 4
+"""A guess at how many gain from sharing a piece of 1 MiB."""
+
+
+def new_hash() -> blake3:
+    """Return a hasher for a large file. It takes up to half of the pool's cores, since its idle threads spin."""
+    pool = POOL.get()
+    return blake3(max_threads=1 if pool is None else max(1, min(_HASHING_CORES, pool.cores // 2)))
 
 
 class KeptFile:
@@ -41,7 +52,7 @@ class KeptFile:
             descriptor, name = tempfile.mkstemp(".tmp", SUFFIX, folder)
         path = Path(name)
         writer = FileIO(descriptor, "w")
-        digest = blake3()
+        digest = new_hash()
         try:
             for piece in with_writeback(descriptor, pieces):
                 digest.update(piece)
@@ -55,6 +66,13 @@ class KeptFile:
         weakref.finalize(kept, _discard, writer, path)
         return kept
 
+    def synced(self) -> Self:
+        """Wait for the disk now, so that `make_durable` has little left to do. Only a checkpoint may name the file."""
+        with self._renaming, _storing(self._path):
+            if self._writer is not None:
+                sync_file(self._writer.fileno())
+        return self
+
     def make_durable(self) -> None:
         """Let the file survive a crash, under the name of its hash."""
         with self._renaming, _storing(self._durable), self._writer or self._path.open("r+b") as file:
@@ -66,6 +84,8 @@ class KeptFile:
     def content(self) -> memoryview:
         """Return the state as a read-only mapping, which takes no memory that the system cannot reclaim."""
         with self._renaming, _storing(self._path), self._path.open("rb") as file:
+            if not os.fstat(file.fileno()).st_size:  # An empty file cannot be mapped.
+                return memoryview(b"")
             return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
 
     def verify(self) -> None:

@@ -148,6 +148,12 @@ def there_and_back(module, where, size, delay=lambda: None):
     wait = module["fetch"]([there.neg_()], there.device)
     there.zero_()
     np.testing.assert_array_equal(wait()[0].numpy(), -3 * vector)
+    target = torch.zeros(size, device=where)
+    delay()
+    module["overwrite"]([(target, torch.from_numpy(vector))])
+    runtime = module["RUNTIMES"][where.type]
+    with runtime.stream(runtime.Stream(where)):
+        np.testing.assert_array_equal(target.cpu().numpy(), vector)
 
 
 SOURCE = inspect.getsource(copies)

@@ -318,7 +318,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path
         ("its hash does not match its content", content[:-1] + bytes([content[-1] ^ 1])),
         ("its hash does not match its content", content[:700] + bytes([content[700] ^ 16]) + content[701:]),
         ("its hash does not match its content", content.replace(b'"round": 5', b'"round": 6')),
-        ("has format 9, but this version of p2pfl reads format 4", content.replace(b'"format": 3', b'"format": 9')),
+        ("has format 9, but this version of p2pfl reads format 5", content.replace(b'"format": 3', b'"format": 9')),
         ("was renamed: it is the checkpoint of round 4", (newest.parent / "round-4.checkpoint").read_bytes()),
     ]
     for number, (reason, damaged) in enumerate(damages):

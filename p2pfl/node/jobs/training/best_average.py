@@ -9,8 +9,10 @@ import json
 import math
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -32,6 +34,7 @@ from p2pfl.learning.task import make_model
 from p2pfl.learning.tensors.raw_tensor import RawTensor, to_safetensors
 from p2pfl.learning.tensors.tensor_codec import decode
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.background import in_background
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.due_comparison import read_due
 from p2pfl.node.disk.home import Home
@@ -46,6 +49,7 @@ from p2pfl.node.jobs.training.script.steps import metrics_of_earlier
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
+from p2pfl.node.memory import LARGE
 
 SPACING = 1.1
 """After a look at round r, the next is after round `SPACING` * r. Each may cost a pass over the data, and a file."""
@@ -100,6 +104,7 @@ class OwnBest:
         """After how many rounds the next look is due."""
         self._failures: tuple[str, ...] = ()
         """The warning about the last look that has failed, if any; see `_noting_failure`."""
+        self._storing: Future[None] | None = None
         self.last_round = peer.plan.rounds - 1
 
     def _stored(self, path: Path) -> _Seen | None:
@@ -118,6 +123,8 @@ class OwnBest:
     def see(self, rounds: int, model: Vector, metrics: Metrics) -> None:
         """Look at the global model after `rounds` rounds and its held-out metrics, if a look is due.
 
+        A large model is stored while the next round trains, so it must not change; see `finish_storing`.
+
         Raises:
             StoreFailed: a file cannot be written; but see `_noting_failure`.
         """
@@ -127,11 +134,25 @@ class OwnBest:
         with self._noting_failure():
             self.measure_stored(model, metrics)
             seen = self._measured(rounds, model, metrics)
-            self._keep_if_best(seen, model)
-            self._note(seen, last={}, **({} if rounds else {"initial": seen.metrics}))
+            store = partial(self._store, seen, model)
+            if model.nbytes < LARGE:
+                store()
+            else:
+                self._storing = in_background(store)
+
+    def _store(self, seen: _Seen, model: Vector) -> None:
+        self._keep_if_best(seen, model)
+        self._note(seen, last={}, **({} if seen.rounds else {"initial": seen.metrics}))
+
+    def finish_storing(self) -> None:
+        """Wait until what `see` has found is durable, as the next checkpoint must. Raises as `see` does."""
+        if (storing := self._storing) is not None:
+            with self._noting_failure():
+                storing.result()
 
     def measure_stored(self, model: Vector | None = None, metrics: Metrics | None = None) -> None:
         """Measure the stored best model on today's rows, if that is still to do. It may be the given `model`."""
+        self.finish_storing()
         best = self._best
         if best is None or best.is_measured:
             return

@@ -319,6 +319,7 @@ class _Run:
             pay = None  # A script's round can take several requests, and the account pays for each.
         warn = partial(add_warning, peer.home.run_path)
         interval = 1 if link is None else evaluation_interval(charter, link.hello.total_steps)
+        peer.trainer.watch_starts(self.checkpoints.store_ahead)
         worker = LocalTraining(
             peer.trainer,
             config.evaluate_every or interval,
@@ -525,12 +526,12 @@ class _Snapshot(NamedTuple):
     Attributes:
         after_round: that round.
         fetch: returns the state's bytes. It waits for the copy from a GPU, which runs while the peers average.
-        kept: the file that these bytes refer to.
+        kept: returns the file that these bytes refer to. It waits for the script to send that.
     """
 
     after_round: int
     fetch: Callable[[], bytes | None]
-    kept: KeptFile | None
+    kept: Callable[[], KeptFile | None]
 
 
 class LocalTraining:
@@ -662,10 +663,12 @@ class LocalTraining:
         """Store a record that the machine needs after a restart. A checkpoint also gets the trainer's state."""
         if not isinstance(record, Checkpoint):
             return checkpoints.persist(record)
+        if self._best is not None:  # After this checkpoint, a restart would no longer come by that model.
+            self._best.finish_storing()
         state = self.state_before(record.round)
         self._stored_round = record.round
         content = state.fetch.finish() if isinstance(state.fetch, Encoding) else state.fetch()
-        return checkpoints.persist(record, content, state.kept)
+        return checkpoints.persist(record, content, state.kept())
 
     def state_before(self, round: int) -> _Snapshot:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""

@@ -4,8 +4,8 @@ The two send in turns. A message of `messages.py` is packed as a dict of JSON va
 
 * `tensors`: a `RawTensor` by name, in shared memory, which spares the copies through the kernel. The memory has no
   name: only a process that gets its descriptor can map it, and it is freed when both have ended.
-* `kept`: the script's kept state. It is sent as a list of parts, which spares a copy, and received in one piece,
-  or into a file.
+* `kept`: the script's kept state. It is sent as a list of parts, which spares a copy, and received in one piece.
+  A large one goes into a file, while the peer already works with the tensors.
 
 On the socket, a message is one byte, `_SIZES`, the JSON with the tensors' layout, and `kept`. That byte says which of
 two shared memories has the tensors, and carries its descriptor if it is new.
@@ -21,7 +21,9 @@ import struct
 import tempfile
 import weakref
 from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, wait
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +32,7 @@ import numpy as np
 from p2pfl.core.arrays import copy_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.node.disk.background import in_background
 from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.disk.socket_paths import short_address
@@ -48,6 +51,8 @@ MAX_SAME_KEYS = 64
 """The most values that a script may require to be equal at all members, with `p2pfl.join(same=...)`."""
 KEPT_IN_MEMORY = 1 << 20
 """In bytes. For a state up to this size, syncing one more file would cost more than its memory."""
+KEPT_SECONDS = 60.0
+"""A script that sends nothing of its `kept` for so long counts as gone, since a checkpoint waits for it. A guess."""
 _MAX_SEND = 1 << 30
 """In bytes. macOS refuses to send 2 GiB or more in one call."""
 _SIZES = struct.Struct("<QQ")
@@ -63,7 +68,11 @@ class Channel:
         connection.settimeout(None)  # whatever default the script has set
         self._socket = connection
         self._owner = os.getpid()
+        self._is_broken = False
+        """Whether the socket may still hold the rest of a message."""
         self._memories = (_SharedTensors(), _SharedTensors())
+        self._arriving: list[Future[KeptFile | None]] = []
+        """The `kept` of the last message, until that has left the socket."""
         weakref.finalize(self, connection.close)
 
     def send(self, message: Mapping[str, Any], *, follows: bool = False) -> None:
@@ -90,15 +99,25 @@ class Channel:
 
     def is_silent_for(self, seconds: float) -> bool:
         """Wait for the next message to begin, or the connection to end. Return True if neither happens in this time."""
+        self.finish_receiving()
         with selectors.DefaultSelector() as selector:
             selector.register(self._socket, selectors.EVENT_READ)
             return not selector.select(seconds)
 
+    def finish_receiving(self) -> None:
+        """Wait until the last message has arrived in full, or never will. Until then, its sender reads nothing."""
+        wait(self._arriving)
+        self._arriving = []
+
     def receive(self, folder: Path | None = None) -> dict[str, Any]:
         """Wait for the next message. Its tensors are views of the shared memory, and valid until the next `send`.
 
-        With a `folder`, a large `kept` becomes a `KeptFile` there. That can raise `StoreFailed`.
+        With a `folder`, a large `kept` is a `Future` of a `KeptFile` there. That has None if the other end goes before
+        it has sent all, and can raise `StoreFailed`. Both end the connection.
         """
+        self.finish_receiving()
+        if self._is_broken:
+            raise ConnectionError("the last message was cut short")
         first, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)  # with one descriptor or none
         shared = self._memories[any(first)]
         for descriptor in descriptors:
@@ -112,14 +131,27 @@ class Channel:
         if folder is None or kept_size <= KEPT_IN_MEMORY:
             message["kept"] = self._read(kept_size)
         else:
-            message["kept"] = KeptFile.receive(folder, self._pieces(kept_size))
+            message["kept"] = in_background(partial(self._receive_kept, folder, kept_size))
+            self._arriving = [message["kept"]]
         return message
+
+    def _receive_kept(self, folder: Path, size: int) -> KeptFile | None:
+        try:
+            return KeptFile.receive(folder, self._pieces(size)).synced()
+        except BaseException as error:
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+            self._is_broken = True
+            if isinstance(error, OSError):
+                return None
+            raise
 
     def close(self) -> None:
         """End the connection, and give up the shared memory."""
         if os.getpid() == self._owner:  # A forked process that ends must leave its parent's connection alone.
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # A loader's forked workers hold the socket, too.
+            self.finish_receiving()
         self._socket.close()
         self._memories = (_SharedTensors(), _SharedTensors())
 
@@ -138,13 +170,17 @@ class Channel:
     def _pieces(self, size: int) -> Iterator[memoryview]:
         """Yield so many bytes in pieces. Each overwrites the last."""
         buffer = memoryview(bytearray(KEPT_IN_MEMORY))
-        for start in range(0, size, len(buffer)):
-            piece = buffer[: size - start]
-            self._fill(piece)
-            yield piece
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._socket, selectors.EVENT_READ)
+            for start in range(0, size, len(buffer)):
+                piece = buffer[: size - start]
+                self._fill(piece, selector)
+                yield piece
 
-    def _fill(self, rest: memoryview) -> None:
+    def _fill(self, rest: memoryview, impatient: selectors.BaseSelector | None = None) -> None:
         while rest:
+            if impatient is not None and not impatient.select(KEPT_SECONDS):
+                raise ConnectionError(f"the other end has been silent for {KEPT_SECONDS:g} s")
             if not (count := self._socket.recv_into(rest)):
                 raise ConnectionError("the other end is gone")
             rest = rest[count:]

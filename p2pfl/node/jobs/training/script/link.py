@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
-from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.shared import SharedTerms
 from p2pfl.node.charter.weighting import count_fault
@@ -297,9 +297,6 @@ class ScriptLink:
         """Hang up if the connection fails between a request and its answer."""
         try:
             yield
-        except StoreFailed:
-            self._hang_up()  # The rest of the answer is still on the socket.
-            raise
         except OSError:
             self._warnings.extend(self._unconfirmed)  # for the next script
             self._hang_up()
@@ -312,6 +309,8 @@ class ScriptLink:
 
     def _refuse(self, refusal: Refusal) -> None:
         with self._turn:
+            if self._channel is not None:  # A script that is cut off while it sends would never learn why.
+                self._channel.finish_receiving()
             self._send(refusal)
             self._hang_up()
 

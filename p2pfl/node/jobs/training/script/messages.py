@@ -86,6 +86,7 @@ class Train:
         members: how many members were in that sum.
         has_start: whether a `Start` follows.
         start: its tensors, once they are known.
+        lost_keep: the round whose `TrainAnswer.kept` has not arrived, if `kept` is older for that reason.
     """
 
     round: int
@@ -100,6 +101,7 @@ class Train:
     members: int = 0
     has_start: bool = False
     start: Mapping[str, RawTensor] | None = None
+    lost_keep: int | None = None
 
     @property
     def trained_from(self) -> Mapping[str, RawTensor]:
@@ -121,7 +123,7 @@ class TrainAnswer:
     Attributes:
         loss: the mean training loss, if the script has reported it.
         kept: the states of the objects in `keep`, in parts, since joining them would copy them. The peer gets
-            one part, which is a `KeptFile` if it is large.
+            one part, which follows the tensors if it is large; see `Channel.receive`.
         steps: how many steps `federation.batches` or `federation.private` has counted.
         most_steps: an upper bound on the steps of any loop, if its framework tells. It stays with the peer.
         moments: this member's for `Train.moment_names`; see `p2pfl.learning.adam_moments`. None stands for zeros.

@@ -7,6 +7,7 @@ few tensors that stay with the member, such as batch norm's counter.
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, cast
 
@@ -16,8 +17,9 @@ from blake3 import blake3
 from torch import Tensor
 
 from p2pfl.core.algorithm_traits import Traits
-from p2pfl.core.arrays import empty_bytes
+from p2pfl.core.arrays import copy_all, empty_bytes
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import round_text
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.vector_layout import moments_length
 from p2pfl.learning.constants import constants_of, tensors_of
@@ -27,7 +29,7 @@ from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.tensors.pieces import checksum
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.learning.tensors.raw_torch import raw_of, tensor_of
-from p2pfl.learning.tensors.tensor_codec import encode
+from p2pfl.learning.tensors.tensor_codec import Later, encode
 from p2pfl.learning.trainers.movement import differ
 from p2pfl.learning.trainers.script_stopping import OWN_LOSS
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
@@ -35,6 +37,7 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
 from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.jobs.training.script.account import SPENT, BudgetSpent
+from p2pfl.node.jobs.training.script.following_keep import FollowingKeep
 from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import (
     Computed,
@@ -47,6 +50,10 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.jobs.training.script.values import Values
 
+LOST_KEEP = (
+    "the script's connection ended before the states in keep after {round} had arrived, so the round counts, but its "
+    "checkpoint has the states from before; a script that was started again goes on with those"
+)
 _HALVES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
@@ -105,10 +112,12 @@ def note_round(ended: RoundEnded, trainer: Trainer) -> None:
         trainer.steps.round_without_average = ended.round
 
 
-def kept_file_of(trainer: Trainer) -> KeptFile | None:
-    """Return the file that a trainer's present state refers to, if there is one."""
-    steps = trainer.steps
-    return steps.kept if isinstance(steps, ScriptSteps) and isinstance(steps.kept, KeptFile) else None
+def kept_file_of(trainer: Trainer) -> Callable[[], KeptFile | None]:
+    """Return a function that waits for the file to which a trainer's present state refers, if there is one."""
+    kept = trainer.steps.kept if isinstance(trainer.steps, ScriptSteps) else None
+    if isinstance(kept, FollowingKeep):
+        return kept.file
+    return lambda: kept if isinstance(kept, KeptFile) else None
 
 
 class ScriptSteps(LocalSteps):
@@ -134,8 +143,11 @@ class ScriptSteps(LocalSteps):
         """Those of `_held` that a checkpoint needs. A mask never changes, and so never gets here."""
         self._halves: dict[str, torch.dtype] = {}
         """The tensors that the script has last answered in half precision. It gets them in that dtype."""
-        self.kept: bytearray | KeptFile = bytearray()
+        self.kept: bytearray | KeptFile | FollowingKeep = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
+        self._lost_keep: int | None = None
+        """The round whose `kept` was lost, until the next answer."""
+        self._notes: list[str] = []
         self._is_spent = False
         self._has_noted_spent = False
         self.has_global_average = True
@@ -205,7 +217,10 @@ class ScriptSteps(LocalSteps):
                 answer = None
         if answer.loss is not None:
             verify_finite(round, "loss", answer.loss)
-        self.kept = cast("bytearray | KeptFile", answer.kept[0])  # It arrives in one piece.
+        kept = cast("bytearray | Future[KeptFile | None]", answer.kept[0])  # It arrives in one piece.
+        previous = self._arrived_keep()
+        self.kept = FollowingKeep(kept, previous, link.state_folder, round) if isinstance(kept, Future) else kept
+        self._lost_keep = None
         self._hold({name: tensor_of(raw) for name, raw in answer.tensors.items() if name in self._held})
         self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
         self.untrained = frozenset(answer.untrained).intersection(self._layout.names)
@@ -239,21 +254,34 @@ class ScriptSteps(LocalSteps):
         return request, average
 
     def _request(self, model: Vector, round: int, link: ScriptLink, *, is_global: bool) -> Train:
-        kept = self.kept if link.needs_kept_state else b""  # Only a newly connected script gets the states.
+        kept = self._arrived_keep() if link.needs_kept_state else b""  # Only a newly connected script gets the states.
         link.needs_kept_state = False
         states = kept.content() if isinstance(kept, KeptFile) else kept
-        request = Train(round, self._tensors(model, link), states, is_global=is_global)
+        request = Train(round, self._tensors(model, link), states, is_global=is_global, lost_keep=self._lost_keep)
         request.moment_names = self.moments.names
         if self.moments.average is not None:
             request.moments = RawTensor.of(self.moments.average)
             request.members = self.moments.members
         return request
 
+    def _arrived_keep(self) -> bytearray | KeptFile:
+        """Return the last states that have arrived in full."""
+        kept = self.kept
+        if not isinstance(kept, FollowingKeep):
+            return kept
+        if kept.is_lost():
+            self._lost_keep = kept.round
+            self._notes.append(LOST_KEEP.format(round=round_text(kept.round)))
+        self.kept = kept.file()
+        return self.kept
+
     def take_note(self) -> str:
-        """Say once that the budget is spent."""
-        is_news = self._is_spent and not self._has_noted_spent
-        self._has_noted_spent = self._is_spent
-        return SPENT if is_news else ""
+        """Say once that the budget is spent, or that states were lost."""
+        notes, self._notes = self._notes, []
+        if self._is_spent and not self._has_noted_spent:
+            self._has_noted_spent = True
+            notes.append(SPENT)
+        return "; ".join(notes)
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
@@ -289,10 +317,13 @@ class ScriptSteps(LocalSteps):
     def state(self) -> dict[str, object]:
         """Return what `restore` takes, under the keys of any loop's checkpoint."""
         loop: dict[str, object] = {}
-        if isinstance(self.kept, KeptFile):
-            loop["kept"] = self.kept.digest
-        elif self.kept:
-            loop["kept"] = torch.frombuffer(self.kept, dtype=torch.uint8)
+        kept = self.kept
+        if isinstance(kept, FollowingKeep):
+            loop["kept"] = Later(lambda: kept.file().digest)
+        elif isinstance(kept, KeptFile):
+            loop["kept"] = kept.digest
+        elif kept:
+            loop["kept"] = torch.frombuffer(kept, dtype=torch.uint8)
         held = {name: tensor for name, tensor in self._held.items() if name in self._saved}
         untrained = {"untrained": sorted(self.untrained)} if self.untrained else {}
         return {"loop": loop, "kept": {}, "set": {}, "held": held, "global_averages": self.global_averages, **untrained}
@@ -342,15 +373,20 @@ class ScriptSteps(LocalSteps):
         """Return the trained vector. What half precision has rounded off `start` is added back."""
         trained = empty_bytes(start.nbytes).view(np.float32)  # from the pool, whose pages need no clearing
         before = self._views(start)
+        exact = []
         for name, values in self._views(trained).items():
             if name not in answered:  # It is still the average; see `_without_average`.
-                np.copyto(values, before[name])
+                exact.append((values.reshape(-1), before[name].reshape(-1)))
+                continue
+            if (sent[name].dtype, answered[name].dtype, answered[name].shape) == ("float32", "float32", values.shape):
+                exact.append((values.reshape(-1), answered[name].data.view(np.float32)))
                 continue
             answer = tensor_of(answered[name])
             torch.from_numpy(values).copy_(answer)
             if sent[name].dtype in _HALVES or answered[name].dtype in _HALVES:
                 as_loaded = torch.tensor(sent[name].numbers(), dtype=answer.dtype).float().numpy()
                 np.add(values, before[name] - as_loaded, out=values)
+        copy_all(exact)
         return trained
 
     def _lacking_moments(self, start: Vector, trained: Vector) -> frozenset[str]:
