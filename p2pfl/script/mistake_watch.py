@@ -169,7 +169,13 @@ class MistakeWatch:
         listen()  # A trial's launcher needs a baseline's files too.
         is_baseline = (role := own_role()) is not None and role.mode != "federated"
         if self.end_check is None and self._is_first_rank and not is_baseline:
-            self.end_check = EndCheck(self._weights, self._averaged, terms, checks_files=not self._has_trainer)
+            self.end_check = EndCheck(
+                self._weights,
+                self._averaged,
+                terms.charter.training,
+                is_continued=terms.is_continued,
+                checks_files=not self._has_trainer,
+            )
             if self.end_check.has_restarted and (mistake := forgotten_best(self._weights.keep, self.end_check.written)):
                 self._warn(mistake)
         if self._own is not None:  # The script may have loaded weights since it joined.

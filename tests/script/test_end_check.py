@@ -10,7 +10,6 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -19,6 +18,7 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.core.terms.training import TrainingTerms
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.mistakes import end_check
 from p2pfl.script.mistakes.end_check import check_last_join
@@ -284,12 +284,14 @@ def test_a_join_that_goes_on_after_its_check_wraps_nothing_again():
     assert [safetensors.torch.serialize_file is before for _ in loop] == [True] * 3
 
 
+def check_of(model):
+    return end_check.EndCheck(weights_of(model, []), ["weight"], TrainingTerms(), is_continued=False, checks_files=True)
+
+
 def test_a_check_that_replaces_an_unfinished_one_undoes_its_wrappers():
     before = safetensors.torch.serialize_file
     for _ in range(2):
-        end_check.EndCheck(weights_of(network(), []), ["weight"], Mock(), checks_files=True).begin_round(
-            0, is_global=True
-        )
+        check_of(network()).begin_round(0, is_global=True)
     check_last_join()
     assert safetensors.torch.serialize_file is before
 
@@ -297,7 +299,7 @@ def test_a_check_that_replaces_an_unfinished_one_undoes_its_wrappers():
 @pytest.mark.parametrize(("saved_in", "warning"), [(1, "has this member's local weights"), (None, None)])
 def test_a_file_is_recognized_after_thousands_of_rounds(saved_in, warning):
     model = network()
-    check = end_check.EndCheck(weights_of(model, []), ["weight"], Mock(), checks_files=True)
+    check = check_of(model)
     for round in range(2100):
         check.begin_round(round, is_global=True)
         train(model)

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import modes_of
 from p2pfl.core.judgment import judge
+from p2pfl.core.terms.training import TrainingTerms
 from p2pfl.core.text import counted, printable, round_text
-from p2pfl.script.links.terms import Terms
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, are_among, excerpts_of, has_floats_named, is_telling
 from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
 from p2pfl.script.mistakes.saves_log import About, SavesLog
@@ -120,15 +120,19 @@ class EndCheck:
     Args:
         weights: the model.
         keys: its trained and averaged arrays, the largest first.
-        terms: the job's terms, by which models are judged.
+        training: the job's terms, by which models are judged.
+        is_continued: whether the initial model is an earlier job's result, and so no untrained one.
         checks_files: False under a trainer, whose periodic checkpoints are local by design.
 
     Attributes:
         has_restarted: whether the script's log shows a file or a completed round from an earlier start.
     """
 
-    def __init__(self, weights: Weights, keys: Sequence[str], terms: Terms, *, checks_files: bool) -> None:
-        self._terms = terms
+    def __init__(
+        self, weights: Weights, keys: Sequence[str], training: TrainingTerms, *, is_continued: bool, checks_files: bool
+    ) -> None:
+        self._training = training
+        self._is_continued = is_continued
         self._weights: Weights | None = weights
         # In `model={"model": model, "ema": ema}`, a file may have either part alone.
         largest_of_part = {key.partition(".")[0]: key for key in reversed(keys)}
@@ -294,9 +298,9 @@ class EndCheck:
         if not saved or not result or self._models[model].kind is Kind.LOCAL:
             return None
         initial = next((each for each, known in self._models.items() if known.kind is Kind.INITIAL), Excerpts())
-        untrained = None if self._terms.is_continued else self._metrics.get(initial)
-        training = self._terms.charter.training
-        judgment = judge(saved, result, modes_of(result, training.monitor, training.mode), untrained=untrained)
+        untrained = None if self._is_continued else self._metrics.get(initial)
+        modes = modes_of(result, self._training.monitor, self._training.mode)
+        judgment = judge(saved, result, modes, untrained=untrained)
         if judgment is None or judgment.is_beside_untrained:
             return None
         if not judgment.is_rejected:
