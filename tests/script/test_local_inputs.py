@@ -290,6 +290,14 @@ def test_one_that_differs_at_a_site_stops_the_trial_and_gets_no_digest(tmp_path,
         assert not hints_of_trial(tmp_path / "again", first, other).names
 
 
+def test_under_dp_no_digest_excuses_a_transformer(tmp_path):
+    hints = hints_of_trial(tmp_path, binarizer, binarizer, binarizer)
+    charter = SimpleNamespace(hints=hints, privacy=object(), is_private_script=True)
+    held = binarizer()  # noqa: F841 - the script holds it
+    with pytest.raises(ScriptStopped, match="voids epsilon"):
+        look_at_variables(weights_of(nn.Linear(3, 1), []), charter, (), None, [], has_totals=False)
+
+
 def test_copies_that_have_loaded_the_same_rows_excuse_nothing(tmp_path):
     with pytest.raises(ScriptStopped, match="LabelBinarizer"):
         hints_of_trial(tmp_path, binarizer, binarizer, has_sites=False)

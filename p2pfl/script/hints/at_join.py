@@ -81,7 +81,8 @@ def _unequal_transformer(transformers: Transformers, charter: Charter) -> Mistak
     role = own_role()
     if role is not None and role.site and charter.privacy is None and (role.mode != "federated" or role.index == 0):
         return None  # The other sites' federated copies compare theirs with the first's.
-    digests = hints_for(charter).names or {}
+    # Under DP, a digest would let the proposer test a guess of this member's fitted values, and excuse their use.
+    digests = hints_for(charter).names or {} if charter.privacy is None else {}
     for name, own in transformers.items():
         if name not in digests or digests[name] != digest_of(own):
             return own[0][1]
