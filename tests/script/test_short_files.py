@@ -45,6 +45,7 @@ def test_other_formats_and_files_that_are_no_model_pass(tmp_path):
     (tmp_path / "model.onnx").write_bytes(b"\x08graph")
     (tmp_path / "model.onnx.data").write_bytes(bytes(4 * VALUES))
     (tmp_path / "model.ckpt").mkdir()
+    (tmp_path / "model.bin").write_bytes(np.int32(640).tobytes() + STATE["weight"].numpy().tobytes())
     for name in ("model.done", "model.json", "best.pt"):
         (tmp_path / name).touch()
     assert failed_save(tmp_path, VALUES) is None

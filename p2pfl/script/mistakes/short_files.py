@@ -4,6 +4,7 @@ The script's process must have ended, since Python completes an open file only t
 """
 
 import os
+import re
 import zipfile
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +26,8 @@ _SUFFIXES = (
 )  # fmt: skip
 _VALUES_PER_BYTE = 4
 """A guess. A whole file may be quantized, or have only a part of the model, such as a GAN's generator."""
+_PICKLE = re.compile(rb"\x80[\x02-\x05][^\x00]")
+"""The protocol and a first instruction. A raw file may begin with a width such as 128 or 640, which has zeros there."""
 _OLD_TORCH = b"\x80\x02\x8a\n"
 """This format of `torch.save` begins as a pickle, but ends with raw values."""
 
@@ -59,4 +62,4 @@ def _is_cut_off(path: Path) -> bool:
         return True
     except ValueError:  # numpy also refuses to map an array of objects, which is a pickle.
         return not ends_pickle
-    return head.startswith(b"\x80") and not (ends_pickle or head.startswith(_OLD_TORCH))
+    return bool(_PICKLE.match(head)) and not (ends_pickle or head.startswith(_OLD_TORCH))
