@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.survey import VALUES_FILE, lists_content
 from p2pfl.core.text import counted, printable, quoted
-from p2pfl.models.opening import ONLY_FINAL, open_model, script_run, verify_usable, warning_about, was_stopped
+from p2pfl.models.opening import open_model, script_run, verify_usable, warning_about, was_stopped
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
@@ -99,12 +99,9 @@ def _signed_model(job: JobHandle | None, choice: Choice) -> Choice:
 def _write_model(
     run: Path, job: JobHandle | None, path: Path, choice: Choice, warn: Callable[[str], None]
 ) -> list[str]:
-    if choice.finetuned and (choice.unfinished or choice.best):
-        raise InvalidConfig(ONLY_FINAL)
     if job is None and not (choice.unfinished or choice.finetuned or choice.best):
         choice = replace(choice, unfinished=was_stopped(run, choice.member))
-    if not (choice.unfinished or choice.finetuned or choice.best):
-        verify_usable(run, job, choice.member)
+    verify_usable(run, job, choice.member, finetuned=choice.finetuned, unfinished=choice.unfinished, best=choice.best)
     is_as_stored = not (choice.finetuned or choice.best or choice.own_statistics)
     is_one_file = path.suffix.lower() not in ("", ".onnx") and not path.is_dir()
     if is_as_stored and is_one_file and (opened := script_run(run, job, unfinished=choice.unfinished)):

@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from p2pfl.report.run_folder import Run
     from p2pfl.report.trained_model import TrainedModel
 
-ONLY_FINAL = "--finetuned is for a final model; remove it, or --unfinished and --best"
-
 
 def open_model(
     run: Path,
@@ -36,7 +34,7 @@ def open_model(
         job: a job of the member in `run`, or None.
         member: whose model of a training; by default that of the first member that finished.
         finetuned: take a training's personalized or fine-tuned model, and not the global one.
-        unfinished: take the last average of a training that did not finish.
+        unfinished: take the last average of a training that did not finish, unless `finetuned` is given.
         best: take the model of a training that was best on the member's held-out data.
         own_statistics: give a training's model the member's own running statistics of batch norm. With None,
             refuse a model that the member's script has validated with those.
@@ -49,6 +47,7 @@ def open_model(
         from p2pfl.models.own_statistics import verify_is_unambiguous, with_own_statistics
         from p2pfl.report.trained_model import has_finetuned_network, load_trained
 
+        unfinished = unfinished and not finetuned  # Only a final model is personalized or fine-tuned.
         folder = training_folder(run, job, unfinished=unfinished)
         trained = load_trained(folder, member, unfinished=unfinished, best=best)
         # A network that was fine-tuned on request comes before the personalized model, which is made unasked.
@@ -92,9 +91,13 @@ def was_stopped(run: Path, member: str | None) -> bool:
     return choose_peer(open_run(run), member).outcome.kind == "stopped"
 
 
-def verify_usable(run: Path, job: "JobHandle | None", member: str | None) -> None:
-    """Raise `InvalidConfig` if this is a training whose result must not be deployed."""
-    if _family(run, job) is not Family.TRAINING:
+def verify_usable(
+    run: Path, job: "JobHandle | None", member: str | None, *, finetuned: bool, unfinished: bool, best: bool
+) -> None:
+    """Raise `InvalidConfig` if the options name a result that must not be deployed, or a model made from it."""
+    if finetuned and best:
+        raise InvalidConfig("--finetuned is for a final model; remove it, or --best")
+    if unfinished or best or _family(run, job) is not Family.TRAINING:
         return
     from p2pfl.node.jobs.training.result_fault import result_fault
     from p2pfl.report.run_folder import open_run
@@ -108,11 +111,8 @@ def verify_usable(run: Path, job: "JobHandle | None", member: str | None) -> Non
 def open_for_use(
     run: Path, job: "JobHandle | None", member: str | None, *, finetuned: bool, unfinished: bool, best: bool
 ) -> "Model":
-    """Do `open_model` for predictions, which refuses a rejected result unless an option names the model."""
-    if finetuned and (unfinished or best):
-        raise InvalidConfig(ONLY_FINAL)
-    if not (finetuned or unfinished or best):
-        verify_usable(run, job, member)
+    """Do `open_model` for predictions, which refuses what `verify_usable` does."""
+    verify_usable(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
     return open_model(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
 
 

@@ -10,10 +10,9 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.models.export import Choice, write_result
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.script_client import LastingConsortium
-from p2pfl.node.disk.mistakes_file import read_mistakes
 from p2pfl.node.disk.own_statistics import is_judged_with_own
 from p2pfl.node.disk.run_files import RUN_FOLDER
-from p2pfl.node.jobs.training.result_fault import OF_RESULT
+from p2pfl.node.jobs.training.result_fault import is_allowed, result_fault
 
 
 def write(config: Path, job: str, path: Path) -> None:
@@ -21,9 +20,10 @@ def write(config: Path, job: str, path: Path) -> None:
     consortium = LastingConsortium(config)
     home = consortium.file.home
     run = JobFolder.of(home, job).path / RUN_FOLDER
-    is_allowed = any(each.kind in OF_RESULT and each.outcome == "allowed" for each in read_mistakes(run))
-    choice = Choice(unfinished=is_allowed, own_statistics=is_judged_with_own(run))
-    write_result(home.path, consortium.job(job), path, choice, print, passport=False)
+    handle = consortium.job(job)
+    fault = result_fault(run, handle.finished().charter)
+    choice = Choice(unfinished=is_allowed(run, fault), own_statistics=is_judged_with_own(run))
+    write_result(home.path, handle, path, choice, print, passport=False)
 
 
 if __name__ == "__main__":

@@ -217,12 +217,7 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     run = trained.peer.home.run_path
     path = run / BEST_FILE
     monitor = trained.run.charter.training.monitor
-    if (
-        monitor
-        and (run / OWN_BEST_FILE).exists()
-        and (judgment := judgment_of(read_figures(run)))
-        and judgment.is_rejected
-    ):
+    if monitor and (judgment := judgment_of(read_figures(run))) and judgment.is_rejected:
         path = run / OWN_BEST_FILE  # The best over all members is the rejected result itself.
         monitor = None
     about = metadata_in(path)

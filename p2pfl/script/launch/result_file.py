@@ -12,6 +12,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, last_stop
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.script_stage import Stage, write_stage
+from p2pfl.node.jobs.training.result_fault import is_allowed, result_fault
 from p2pfl.script.mistakes.short_files import FAILED_SAVE, failed_save
 
 RESULT_FILE = "p2pfl-result.safetensors"
@@ -32,7 +33,8 @@ def complete_output(config: Path, job: JobHandle, output: Path, code: int) -> tu
     result = None if error else output / RESULT_FILE
     if code or last_stop(run):
         return result, ""
-    mistake = failed_save(output, charter.model.parameters)
+    fault = result_fault(run, charter)  # A command or a script may end with 0 without having been told of it.
+    mistake = fault if fault and not is_allowed(run, fault) else failed_save(output, charter.model.parameters)
     if mistake is None and error:
         mistake = Mistake(FAILED_SAVE.kind, f"{RESULT_FILE} was not written: {error}", advice="")
     if mistake is None:

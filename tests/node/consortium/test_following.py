@@ -24,6 +24,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState
 from p2pfl.node.consortium.script_runs import note_start_by_hand, working_on
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
+from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.port_lock import peers_turn
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.store import exclusive
@@ -460,6 +461,24 @@ def test_the_code_is_0_only_if_the_files_of_the_model_are_whole(site, running, s
     assert (notice.exit_code, notice.result) == (code, str(result) if has_result else None)
     assert ("not written whole" in notice.subject) == bool(code)
     assert read_stage(run_folder(site, running)) is (Stage.SAVING if code else Stage.ENDED)
+
+
+@pytest.mark.parametrize(("allowed", "code"), [("few-averages", 1), ("worse-result", 0)])
+def test_a_rejected_result_fails_a_script_that_was_not_told_of_it(site, running, allowed, code):
+    run = run_folder(site, running)
+
+    def script(*_):
+        site.banks.step("bank-b", running)
+        write_stage(run, Stage.ENDED)
+        note_figures(run, modes={"dice": "max"}, best={"dice": 0.9}, last={"dice": 0.6}, is_judged=True)
+        add_mistake(run, Mistake(allowed, "a problem", "", outcome="allowed"))
+        return 0
+
+    site.notices()
+    site.script.side_effect = script
+    site.advance()
+    notice = site.notices()["script_ended"]
+    assert (notice.exit_code, "much worse" in notice.subject) == (code, bool(code))
 
 
 def test_no_hook_deploys_an_untrained_result_even_if_a_launcher_hides_the_code(site, running, p2pfl):

@@ -144,13 +144,15 @@ def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, sp
     assert spoiled.auc(spoiled.run / MODEL_FILE) == spoiled.auc(spoiled.run / AVERAGE_FILE)
     assert model_warning(spoiled.run) == REJECTED
     done, best = banks[AWAY].job(spoiled.job.id), spoiled.run / "exported.safetensors"
-    for use in (done.result, partial(p2pfl.export, done, best)):
+    for use in (done.result, partial(p2pfl.export, done, best), partial(p2pfl.export, done, best, finetuned=True)):
         with pytest.raises(InvalidConfig, match=r"the result has auc .*--best .*unfinished"):
             use()
     assert "--best" in of_training(done, spoiled.job).refusal
     with pytest.warns(UserWarning):
         p2pfl.export(done, best, best=True)
     assert spoiled.auc(best) > 0.6
+    with pytest.raises(InvalidConfig, match="run p2pfl finetune"):
+        p2pfl.export(done, best, finetuned=True, unfinished=True)
 
     seen = []
     following = banks[AWAY].propose(continues=spoiled.job.id, confirm=lambda _, checked: seen.extend(checked.warnings))

@@ -1,18 +1,25 @@
 """Which results of a script's job must not be deployed."""
 
 import json
+import warnings
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import torch
 from safetensors.numpy import save_file
 
 from p2pfl.core.trace import TOO_FEW_TRAINED, RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.node.disk.own_figures import FIGURES_FILE
-from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
+from p2pfl.node.disk.own_figures import FIGURES_FILE, note_figures
+from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE, STOPS_FILE
+from p2pfl.node.jobs.training.ending import REJECTED
+from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL
 from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.round_log import RoundLog
+from p2pfl.report.trained_model import TrainedModel, _with_best
+from p2pfl.script.links.end_lines import tell_of_end
 from tests.pump import GroupPump
 
 ROUNDS = 4
@@ -68,3 +75,28 @@ def test_most_rounds_need_an_average(tmp_path, pump, fault, averaged, kind):
     for round in range(ROUNDS):
         log.note(replace(full if round < averaged else idle, round=round))
     assert fault() == kind
+    note_figures(tmp_path, modes={"accuracy": "max"}, best={"accuracy": 0.9}, last={"accuracy": 0.6})
+    assert fault() == "worse-result"  # which --allow few-averages does not lift
+
+
+@pytest.mark.parametrize(("last", "weight"), [(0.89, 1.0), (0.6, 2.0)], ids=["accepted", "rejected"])
+def test_under_monitor_the_best_model_is_the_member_s_own_only_if_it_rejects_the_result(tmp_path, pump, last, weight):
+    training = pump.charter.training.model_copy(update={"monitor": "accuracy", "mode": "max"})
+    charter = pump.charter.model_copy(update={"training": training})
+    about = {"charter": charter.hash().hex(), "rounds": "2", KNOWN_GLOBAL: "true"}
+    for name, value in ((BEST_FILE, 1), (OWN_BEST_FILE, 2)):
+        save_file({"model": np.full(1, value, np.float32)}, tmp_path / name, about)
+    note_figures(tmp_path, modes={"accuracy": "max"}, best={"accuracy": 0.9}, last={"accuracy": last})
+    peer, model = Mock(home=Mock(run_path=tmp_path)), torch.nn.Linear(1, 1, bias=False)
+    _with_best(TrainedModel(Mock(charter=charter), peer, Mock(), model, origin={}))
+    assert model.weight.item() == weight
+
+
+@pytest.mark.parametrize(
+    ("stored", "shown"), [([REJECTED], []), (["a", REJECTED], ["a"]), (["a", REJECTED, "b"], ["a; b"])]
+)
+def test_a_rejection_is_no_warning_by_which_a_filter_could_end_the_script(tmp_path, pump, stored, shown):
+    save_file({"w": np.zeros(1)}, tmp_path / MODEL_FILE, {"warning": "; ".join(stored)})
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        tell_of_end(Mock(), tmp_path, pump.charter.training)
+    assert [str(each.message).removeprefix("p2pfl.join: ") for each in caught] == shown

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.text import counted
-from p2pfl.node.disk.mistakes_file import Mistake
+from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
 from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.shared_values import final_evaluation
@@ -41,12 +41,17 @@ def result_fault(run: Path, charter: Charter) -> Mistake | None:
         return None
     figures = read_figures(run)
     has_stops = (run / STOPS_FILE).exists()  # Only a script's run has that file.
-    if has_stops and (fault := _lack_of_training(run, charter, continues=figures.continues)):
-        return fault
     judgment = judgment_of(figures) if has_stops or figures.is_judged else None
-    if judgment is None or not judgment.is_rejected:
-        return None
-    return WORSE.format(decline=decline_text(judgment, figures))
+    if judgment is not None and judgment.is_rejected:  # First, so that allowing another kind does not hide it.
+        return WORSE.format(decline=decline_text(judgment, figures))
+    return _lack_of_training(run, charter, continues=figures.continues) if has_stops else None
+
+
+def is_allowed(run: Path, fault: Mistake | None) -> bool:
+    """Return whether there is a fault, and the run's script has gone on despite it by `--allow`."""
+    return fault is not None and any(
+        (each.kind, each.outcome) == (fault.kind, "allowed") for each in read_mistakes(run)
+    )
 
 
 def _lack_of_training(run: Path, charter: Charter, *, continues: bool) -> Mistake | None:
