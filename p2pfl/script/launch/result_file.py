@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -31,10 +32,15 @@ def complete_output(config: Path, job: JobHandle, output: Path, code: int) -> tu
     run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
     error = _export(config, job, output / RESULT_FILE)
     result = None if error else output / RESULT_FILE
+    fault = result_fault(run, charter)
+    if is_allowed(run, fault):
+        fault = None
+    elif fault is not None:  # An earlier run has written the file if its script had crashed before it evaluated.
+        with suppress(OSError):
+            (output / RESULT_FILE).unlink()
     if code or last_stop(run):
         return result, ""
-    fault = result_fault(run, charter)  # A command or a script may end with 0 without having been told of it.
-    mistake = fault if fault and not is_allowed(run, fault) else failed_save(output, charter.model.parameters)
+    mistake = fault or failed_save(output, charter.model.parameters)  # Not every command is told of the fault.
     if mistake is None and error:
         mistake = Mistake(FAILED_SAVE.kind, f"{RESULT_FILE} was not written: {error}", advice="")
     if mistake is None:

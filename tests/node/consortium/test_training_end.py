@@ -17,8 +17,10 @@ from p2pfl.gossip.consortium.results import ReportedModels
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.overlay.settle import why_unproven
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.models import result_file
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.files import RESULT, path_for
+from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import MAX_BYTES, TRACE_FILE, TraceWriter, older_of
@@ -153,6 +155,13 @@ def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, sp
     assert spoiled.auc(best) > 0.6
     with pytest.raises(InvalidConfig, match="run p2pfl finetune"):
         p2pfl.export(done, best, finetuned=True, unfinished=True)
+    write_result = partial(result_file.write, banks.folders[AWAY], done.id, best)
+    add_mistake(spoiled.run, Mistake("few-averages", "another problem", "", outcome="allowed"))
+    with pytest.raises(InvalidConfig, match="the result has auc"):
+        write_result()
+    add_mistake(spoiled.run, Mistake("worse-result", "this problem", "", outcome="allowed"))
+    write_result()
+    assert spoiled.auc(best) < 0.4
 
     seen = []
     following = banks[AWAY].propose(continues=spoiled.job.id, confirm=lambda _, checked: seen.extend(checked.warnings))
