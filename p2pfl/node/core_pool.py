@@ -1,4 +1,4 @@
-"""The threads behind `p2pfl.core.cores`, one for each core that this process may use."""
+"""The threads behind `p2pfl.core.cores`, and the number of cores that this process may use."""
 
 import math
 import os

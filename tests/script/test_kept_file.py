@@ -63,7 +63,7 @@ def test_a_script_that_freezes_amid_its_state_counts_as_gone(tmp_path, monkeypat
             assert peer.receive(tmp_path)["kept"].result() is None
             return memoryview(bytes(KEPT_IN_MEMORY))
 
-    monkeypatch.setattr(channel, "KEPT_SECONDS", 0.0)
+    monkeypatch.setattr(channel, "KEPT_SECONDS", 0.001)
     script, peer = map(Channel, socket.socketpair())
     with pytest.raises(ConnectionError):
         script.send({"kept": [b"a", Frozen()]})

@@ -33,7 +33,7 @@ from p2pfl.learning.tensors.tensor_codec import Encoding
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, save_model, share_the_rest
 from p2pfl.node.chunk_pool import reusing_chunks
-from p2pfl.node.core_pool import usable_cores, using_cores
+from p2pfl.node.core_pool import using_cores
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.count_file import keep_count
@@ -68,6 +68,7 @@ from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
 from p2pfl.node.memory import keeping_blocks, mapped, return_large_blocks
 from p2pfl.node.monitoring.logs import logging_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
+from p2pfl.node.worker_threads import THREADS
 
 SETTLED = "this result was settled without secure aggregation, so neighbors have seen this member's last average"
 BEFORE_RUN = -1
@@ -281,7 +282,7 @@ class _Run:
         # Large buffers are kept in a pool, until saving the model needs their memory. With 8 or 16 bits, peers sum the
         # changes of their models, and their memory peaks while these buffers are idle, so they get the smallest pool.
         sums_changes = self.peer.federation.charter.averaging.bits in (8, 16)
-        with reusing_chunks(0 if sums_changes else self.peer.initial.size), using_cores(usable_cores()):
+        with reusing_chunks(0 if sums_changes else self.peer.initial.size), using_cores(THREADS):
             ended = await self._take_part(dropped_out)
         if self.shared is not None and self.shared.close():
             ended = ended._replace(is_training=True)

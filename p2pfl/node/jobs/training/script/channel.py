@@ -57,6 +57,7 @@ _MAX_SEND = 1 << 30
 """In bytes. macOS refuses to send 2 GiB or more in one call."""
 _SIZES = struct.Struct("<QQ")
 """The number of bytes of a message's JSON, and of its `kept`."""
+_TIMEVAL = struct.Struct("ll")
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
 """With this flag, a write to a closed socket raises an error. Without it, SIGPIPE could kill the script."""
 
@@ -170,18 +171,25 @@ class Channel:
     def _pieces(self, size: int) -> Iterator[memoryview]:
         """Yield so many bytes in pieces. Each overwrites the last."""
         buffer = memoryview(bytearray(KEPT_IN_MEMORY))
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._socket, selectors.EVENT_READ)
-            for start in range(0, size, len(buffer)):
-                piece = buffer[: size - start]
-                self._fill(piece, selector)
-                yield piece
+        self._limit_silence(KEPT_SECONDS)
+        for start in range(0, size, len(buffer)):
+            piece = buffer[: size - start]
+            self._fill(piece)
+            yield piece
+        self._limit_silence(0)
 
-    def _fill(self, rest: memoryview, impatient: selectors.BaseSelector | None = None) -> None:
+    def _limit_silence(self, seconds: float) -> None:
+        """Let a read fail after so long without a byte; 0 for never. Python's own timeout would also limit `send`."""
+        whole, fraction = divmod(seconds, 1)
+        with suppress(OSError):  # macOS refuses this once the other end has closed, when no read can block.
+            self._socket.setsockopt(
+                socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL.pack(int(whole), int(1e6 * fraction))
+            )
+
+    def _fill(self, rest: memoryview) -> None:
         while rest:
-            if impatient is not None and not impatient.select(KEPT_SECONDS):
-                raise ConnectionError(f"the other end has been silent for {KEPT_SECONDS:g} s")
-            if not (count := self._socket.recv_into(rest)):
+            # One call for all, since each return must wait for the interpreter lock of a peer that is summing.
+            if not (count := self._socket.recv_into(rest, min(len(rest), _MAX_SEND), socket.MSG_WAITALL)):
                 raise ConnectionError("the other end is gone")
             rest = rest[count:]
 
