@@ -45,9 +45,8 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]]) -> 
         written: for each copy, the relative paths that it has reported.
     """
     writers = Counter(path for paths in written for path in paths)
-    own = _own_paths(
-        [{path for path in paths if writers[path] == 1 and _keeps_apart(folder / path)} for paths in written]
-    )
+    unshared = [{path for path in paths if writers[path] == 1 and _keeps_apart(folder / path)} for paths in written]
+    own = _own_paths(folder, unshared)
     # What a copy writes before it trains is no output, such as the cache of a site's dataset.
     joined_at = {path: time_ns for paths, time_ns in zip(written, phases.joins, strict=True) for path in paths}
     modified = {
@@ -108,14 +107,19 @@ def _keeps_apart(path: Path) -> bool:
     return os.access(path, os.F_OK) and path.suffix not in _CHECKPOINT_SUFFIXES
 
 
-def _own_paths(unshared: Sequence[set[Path]]) -> set[Path]:
+def _own_paths(folder: Path, unshared: Sequence[set[Path]]) -> set[Path]:
     """Return the paths by which the copies keep apart, such as `outputs/TIME`, given those that only one has written.
 
     A single writer is not enough: only the first copy makes a common folder that is missing.
     """
     copies_in = Counter(parent for paths in unshared for parent in {path.parent for path in paths})
-    # The first copy may have been stopped before it wrote.
-    return {path for paths in unshared for path in paths if copies_in[path.parent] >= len(unshared) - 1}
+
+    def is_own(path: Path) -> bool:
+        # The first copy may have been stopped before it wrote. A site's folder has the logs of only two copies.
+        copies = copies_in[path.parent]
+        return copies >= len(unshared) - 1 or (copies >= 2 and (folder / path).is_file())
+
+    return {path for paths in unshared for path in paths if is_own(path)}
 
 
 def _modified_since(folder: Path, since_ns: int) -> dict[Path, int]:

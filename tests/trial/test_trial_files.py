@@ -83,6 +83,11 @@ def test_checkpoints_that_are_named_by_their_scores_are_shared_but_logs_of_each_
     assert "written 0.9.npy in" in warning
 
 
+def test_logs_that_each_copy_writes_into_its_sites_folder_are_not_shared(tmp_path):
+    times = {f"out-{site}/events.{seconds}": seconds for seconds in (12, 16) for site in "abc"}
+    assert files_in(tmp_path, times, [[name] for name in times], joins=(10,) * 6) == ([], [])
+
+
 @pytest.mark.parametrize(
     ("output", "named"),
     [
