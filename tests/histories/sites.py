@@ -28,6 +28,7 @@ def production(name):
 
 
 class Sites(Living):
+    members = MEMBERS
     deploys_scripts_file = True
     """The hook then fails if a script has saved under another name."""
 
@@ -35,10 +36,9 @@ class Sites(Living):
         self._python, self._p2pfl = python, p2pfl
         self._followers = {}
         self._ports = ExitStack()
-        super().__init__(
-            make_consortium(Path.cwd(), MEMBERS, settings={name: self._settings(name) for name in MEMBERS})
-        )
-        for name in MEMBERS:
+        settings = {name: self._settings(name) for name in self.members}
+        super().__init__(make_consortium(Path.cwd(), self.members, settings=settings))
+        for name in self.members:
             self.configure(name, lambda values: values.update(datasets={dataset: {} for dataset in DATASETS}))
 
     def __exit__(self, *_):
@@ -63,7 +63,7 @@ class Sites(Living):
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
 
     def launch(self, *names):
-        for name in names or MEMBERS:
+        for name in names or self.members:
             self.processes[name] = self.spawn(name, "serve", name)
 
     def kill(self, name, how):
