@@ -63,7 +63,7 @@ SHAPES = {
     "embedding": Job("embedding"),
     "lora": Job("lora"),
     "sgd": Job(optimizer="sgd"),
-    "ring": Job(members=5, averaging={"topology": "ring"}),
+    "ring": Job(members=5, averaging={"topology": "ring", "last_sum": True}),
     "ssh": Job(is_piped=True),
     "gpt2": Job("gpt2"),
 }
