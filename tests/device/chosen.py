@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from p2pfl.learning.devices import accelerators
+from p2pfl.learning.dp_sgd.arithmetic import has_exact_products
 from tests.device import simulated
 
 
@@ -31,7 +32,9 @@ def with_float64():
         return
     switch = simulated.counter("has_float64")
     before, switch.value = switch.value, 1
+    has_exact_products.cache_clear()
     try:
         yield
     finally:
         switch.value = before
+        has_exact_products.cache_clear()

@@ -19,6 +19,7 @@
 
 extern "C" {
 int64_t waits = 0;         // how often the CPU has needed a result of the device
+int64_t fetched_bytes = 0; // by the CPU
 int64_t copied_bytes = 0;  // within the device
 int64_t assertions = 0;    // that kernels have tripped
 int64_t has_float64 = 0;
@@ -107,6 +108,7 @@ Tensor on_host(const Tensor& tensor) {
 
 Tensor copied(const Tensor& source, const Tensor& target, bool) {
   if (!open_kernels && target.is_cpu()) waits++;
+  if (!open_kernels && target.is_cpu()) fetched_bytes += source.nbytes();
   if (!open_kernels && !target.is_cpu() && !source.is_cpu()) copied_bytes += source.nbytes();
   if (target.numel()) on_host(target).copy_(on_host(source));
   return target;

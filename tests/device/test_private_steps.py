@@ -1,5 +1,8 @@
 """DP-SGD on a second device: the CPU's gradients, isolated rows, and few waits and copies."""
 
+import math
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -7,9 +10,13 @@ from torch import nn
 from torch.nn.functional import batch_norm, cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
+from p2pfl.learning.dp_sgd import example_gradients
+from p2pfl.learning.dp_sgd.clipped_sum import ClippedSum
+from p2pfl.learning.dp_sgd.factors import Factors
+from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel
 from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
 from tests.device import simulated
-from tests.device.chosen import DEVICE, needs_cuda
+from tests.device.chosen import DEVICE, needs_cuda, with_float64
 from tests.device.private import engine as any_engine
 
 pytestmark = pytest.mark.long
@@ -37,7 +44,7 @@ def engine(model, dataset=ROWS, **more):
 
 @pytest.fixture(scope="module")
 def on_cpu():
-    return engine(Tagger()).clipped.sum(ALL) / CLIP_UNITS / 128
+    return engine(Tagger()).clipped.sum(ALL).numpy() / CLIP_UNITS / 128
 
 
 ARGUMENTS = {
@@ -95,21 +102,121 @@ def test_what_one_row_writes_into_a_frozen_tensor_reaches_no_other(write, is_bac
     private = engine(model, loss=loss)
     others, outlier, whole = (private.clipped.sum(rows) for rows in (ALL[1:5], ALL[:1], ALL[:5]))
     assert outlier.any()
-    assert np.array_equal(whole, others + outlier)
+    assert whole.equal(others + outlier)
     assert model.base.weight.cpu().equal(Tagger().base.weight)
 
 
-@pytest.mark.skipif(DEVICE.type != simulated.NAME, reason="only the simulated device counts")
+class Wide(nn.Sequential):
+    """Has factors, a padding row, two outputs, and any number of tensors."""
+
+    def __init__(self, layers=1):
+        torch.manual_seed(0)
+        hidden = (nn.Sequential(nn.Linear(32, 32), nn.LayerNorm(32), nn.Dropout(0.5)) for _ in range(layers))
+        convolution = nn.Unflatten(1, (8, 2, 2)), nn.Conv2d(8, 32, 2), nn.Flatten()
+        super().__init__(nn.Embedding(4000, 4, padding_idx=0), nn.Flatten(), *convolution, *hidden, nn.Linear(32, 2))
+
+
+BINARY = list(zip(TOKENS, LABELS % 2, strict=True))
+counts = pytest.mark.skipif(DEVICE.type != simulated.NAME, reason="only the simulated device counts")
+
+
+@pytest.fixture(params=["float32", "float64"])
+def precision(request):
+    with with_float64() if request.param == "float64" else nullcontext():
+        yield
+
+
+def counted_step(private):
+    private.step()
+    counters = {name: simulated.counter(name) for name in ("waits", "fetched_bytes", "copied_bytes")}
+    for each in counters.values():
+        each.value = 0
+    private.step()
+    return {name: each.value for name, each in counters.items()}
+
+
+@counts
+@pytest.mark.usefixtures("precision")
+@pytest.mark.parametrize("width", [1, 64])
+def test_a_step_waits_a_few_times_and_fetches_little_whatever_the_rows_and_tensors(width, monkeypatch):
+    monkeypatch.setattr(example_gradients, "batch_width", lambda *_: width)
+    small, large = (
+        counted_step(engine(Wide(layers).to(DEVICE), BINARY[:rows], public_shapes=True))
+        for layers, rows in ((1, 3), (6, 24))
+    )
+    assert small["waits"] == large["waits"] == 4
+    assert large["fetched_bytes"] < 256
+
+
+@counts
+def test_rows_out_of_range_add_few_waits(monkeypatch):
+    monkeypatch.setattr(example_gradients, "batch_width", lambda *_: 256)
+    rows = [(TOKENS[0] + 4000, 0), *BINARY[1:]]
+    private = engine(Wide().to(DEVICE), [(tokens, int(label)) for tokens, label in rows], public_shapes=True)
+    private.clipped._draw_places = lambda indices, _: indices
+    assert counted_step(private)["waits"] <= 10
+    assert "out of range" in private.take_note()
+
+
+@counts
 @pytest.mark.parametrize("public_shapes", [False, True])
-def test_a_step_copies_no_frozen_tensor_and_with_public_shapes_seldom_waits(public_shapes):
+def test_a_step_copies_no_frozen_tensor(public_shapes):
     model = Tagger().to(DEVICE)
-    private = engine(model, public_shapes=public_shapes)
-    private.step()
-    waits, copied = map(simulated.counter, ("waits", "copied_bytes"))
-    waits.value = copied.value = 0
-    private.step()
-    assert copied.value < model.base.weight.nbytes
-    assert (waits.value < 64) == public_shapes
+    assert counted_step(engine(model, public_shapes=public_shapes))["copied_bytes"] < model.base.weight.nbytes
+
+
+def test_a_device_has_factors_if_it_has_float64():
+    def has_factors():
+        model = Wide().to(DEVICE)
+        isolated = IsolatedModel(model, list(model.parameters()), cross_entropy)
+        gradients, _, _ = isolated.gradients((TOKENS[:2, None].to(DEVICE), (LABELS[:2, None] % 2).to(DEVICE)))
+        return any(isinstance(each, Factors) for each in gradients)
+
+    assert has_factors() == (DEVICE.type == "cuda")
+    with with_float64():
+        assert has_factors() == (DEVICE.type != "mps")
+
+
+@pytest.fixture(params=["plain", "TF32", "autocast"])
+def mode(request):
+    before = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision("high" if request.param == "TF32" else "highest")
+    with torch.autocast(DEVICE.type, torch.bfloat16, request.param == "autocast"):
+        yield
+    torch.set_float32_matmul_precision(before)
+
+
+@pytest.mark.usefixtures("precision", "mode")
+@pytest.mark.parametrize("width", [1, 8])
+@pytest.mark.parametrize("kind", ["usual", "huge", "nan", "token", "label"])
+def test_one_row_more_adds_exactly_its_own_clipped_gradient(kind, width, monkeypatch):
+    monkeypatch.setattr(example_gradients, "batch_width", lambda *_: width)
+    tokens, labels, weights = TOKENS[:11].clone(), LABELS[:11] % 2, torch.ones(11)
+    tokens[0] += 4000 * (kind == "token")
+    labels[0] += 2 * (kind == "label")
+    weights[0] = {"huge": 1e12, "nan": math.nan}.get(kind, 1)
+
+    class Weighted(Wide):
+        def forward(self, tokens, weight):
+            return super().forward(tokens) * weight
+
+    private = engine(Weighted().to(DEVICE).eval(), TensorDataset(tokens, weights, labels))
+    private.clipped._draw_places = lambda indices, _: [index % width for index in indices]
+    alone, others, whole = (private.clipped.sum(rows).cpu().numpy() for rows in (ALL[:1], ALL[1:11], ALL[:11]))
+    assert others.any()
+    assert np.linalg.norm(alone / CLIP_UNITS) <= 1
+    assert kind == "huge" or alone.any() == (kind == "usual")
+    assert np.array_equal(whole, others + alone)
+
+
+@pytest.mark.usefixtures("precision")
+@pytest.mark.parametrize("size", [1, 257, 70_000])
+@pytest.mark.parametrize("clip", [1e-9, 1.0, 1e9])
+def test_no_rounding_takes_a_gradient_beyond_the_clip(size, clip):
+    for value in (1.1, 1.3, 1.7, 1.9):
+        total = ClippedSum([torch.zeros(size, device=DEVICE)], clip)
+        total.add([torch.full((2, size), value * clip, device=DEVICE)], torch.zeros(2, device=DEVICE), [1])
+        assert 0.999 < np.linalg.norm(total.total().cpu().numpy() / CLIP_UNITS) <= 1
 
 
 @needs_cuda

@@ -56,7 +56,7 @@ def test_a_row_with_a_value_out_of_range_counts_as_zero(use, public_shapes):
     rows = list(zip(SCORES, torch.tensor([1, 3, 7]), strict=True))
     model = nn.Linear(4, 4).to(DEVICE)
     private = engine(model, rows, lambda *pair: use(*pair).square().sum(), public_shapes=public_shapes)
-    others, whole = (private.clipped.sum(torch.arange(count)) for count in (2, 3))
+    others, whole = (private.clipped.sum(torch.arange(count)).cpu().numpy() for count in (2, 3))
     assert others.any()
     assert np.allclose(whole, others, atol=2**20)
     assert "out of range" in private.take_note()
@@ -69,6 +69,11 @@ def test_an_evaluation_in_inference_mode_is_checked(name):
         assert USES[name](scores, labels).isfinite().all()
         with pytest.raises(IndexError):
             USES[name](scores, labels + 1)
+
+
+def test_a_draw_with_torchs_default_probability_is_no_value_out_of_range():
+    with without_traces(nn.Linear(4, 4).to(DEVICE)):
+        assert torch.full((9,), 7.0, device=DEVICE).bernoulli_().max() <= 1
 
 
 class Columns(nn.Linear):

@@ -69,7 +69,13 @@ def released(task, settings, content, monkeypatch):
     with reading_of(settings) as rest:
         data = task.data(rest)
     sums = []
-    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: sums.append(total) or np.ones(len(total)))
+
+    def only_ones(total, *_):
+        sums.append(total.numpy().copy())
+        total.fill_(1)
+        return 1.0
+
+    monkeypatch.setattr(private_steps, "add_noise", only_ones)
     noise = ExampleNoise(DEFAULT.model_copy(update={"rate": 1.0}), suite("aes"), os.urandom, count=300)
     trainer = make_trainer(task, data, TrainingTerms(local_steps=1, batch_size=1024), AveragingTerms(), 0, noise)
     trainer.train(initial(task, 0), 0)
@@ -170,7 +176,7 @@ def test_a_unit_goes_on_learning_but_never_tells_few_rows_from_the_others(rows, 
 
 def test_a_member_has_the_guards_without_noise_and_never_with_it(rare, monkeypatch):
     task, data = rare
-    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: total / 2.0**36)
+    monkeypatch.setattr(private_steps, "add_noise", lambda *_: 2.0**-36)
     noise = ExampleNoise(DEFAULT.model_copy(update={"rate": 1.0}), suite("aes"), os.urandom, count=60)
     for example_noise in (None, noise):
         trainer = make_trainer(task, data, TRAINING, AveragingTerms(), 0, example_noise)

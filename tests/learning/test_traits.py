@@ -102,7 +102,7 @@ def test_what_reads_only_private_output_is_allowed_under_record_level_dp_alone(t
     with pytest.raises(InvalidConfig, match=r"member-level DP does not work with training\.algorithm"):
         charter_with(training | {"clip_norm": 1.0}, privacy=DP_SGD | {"noise": 9.0, "epsilon": 9.0})
     charter = charter_with(training | {"batch_size": 4}, privacy=DP_SGD)
-    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: np.zeros(len(total)))
+    monkeypatch.setattr(private_steps, "add_noise", lambda *_: 0.0)
     task, noise = Small(has_buffers=False), ExampleNoise.of(charter, os.urandom)
     trainer = make_trainer(task, task.data({}), charter.training, charter.averaging, 0, noise)
     start = trainer.start()
@@ -114,7 +114,7 @@ def test_what_reads_only_private_output_is_allowed_under_record_level_dp_alone(t
 
 def test_fedprox_with_dp_sgd_sees_only_the_noisy_gradients(monkeypatch):
     charter = charter_with({"algorithm": "fedprox", "options": {"mu": 2.0}, "batch_size": 4}, privacy=DP_SGD)
-    monkeypatch.setattr(private_steps, "with_noise", lambda total, *_: np.full(len(total), 4.0))
+    monkeypatch.setattr(private_steps, "add_noise", lambda total, *_: float(total.fill_(1)[0]) * 4)
     task, noise = Small(has_buffers=False), ExampleNoise.of(charter, os.urandom)
     trainer = make_trainer(task, task.data({}), charter.training, charter.averaging, 0, noise)
     start = trainer.begin(trainer.start())

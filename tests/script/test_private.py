@@ -375,7 +375,7 @@ def test_class_weights_move_the_sum_by_one_clip_at_most(peer):
     with p2pfl.join(peer.folder, new_model()) as federation:
         clipped = federation.private(dataset, nn.CrossEntropyLoss(torch.tensor([200.0, 1])))._rounds._gradients.clipped
         moved = clipped.sum(torch.arange(40)) - clipped.sum(torch.arange(1, 40))
-    assert 0.1 < np.linalg.norm(moved / CLIP_UNITS) < 1.0001
+    assert 0.1 < np.linalg.norm(moved.numpy() / CLIP_UNITS) < 1.0001
 
 
 def test_the_ledger_does_not_show_what_held_out_rows_have_rejected(peer, monkeypatch):

@@ -46,7 +46,7 @@ def compare_with_autograd(model: IsolatedModel, example: Example) -> bool:
         with seeded(0, model.parameters[0].device):
             return differentiate(on_tensors(torch.clone, row))
 
-    with model.state.protected(compares=True):
+    with model.protected(compares=True):
         plain = run(model.plain_gradient)
     if written := model.state.written & model.saved_paths():
         raise NotIsolated(
@@ -56,7 +56,7 @@ def compare_with_autograd(model: IsolatedModel, example: Example) -> bool:
     bypassed = model.bypassed(on_tensors(torch.clone, example))
     is_carried = False
     # The other example may be invalid, and a kept graph may allow no second backward pass.
-    with suppress(Exception), model.state.protected(compares=True):
+    with suppress(Exception), model.protected(compares=True):
         with suppress(Exception):
             run(model.plain_gradient, (on_tensors(_other_values, example[0]), example[1]))
         is_carried = _most_different(plain, run(model.plain_gradient)) is not None

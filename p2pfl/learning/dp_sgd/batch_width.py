@@ -23,8 +23,13 @@ from p2pfl.learning.nested import on_tensors, tensors
 MAX_VALUES = 1 << 26
 """The most values that a batch of several examples computes, activations and gradients together: 256 MiB in float32. A
 guess at what fits into memory beside everything else."""
-_MAX_DEVICE_VALUES = 1 << 28
-"""The same on another device, where only batches keep it busy: 1 GiB, of which a part is held at a time. A guess."""
+_MEMORY_SHARE = 1 / 4
+"""Of what the model leaves of another device's memory, a batch computes so much; only a part is held at a time. A guess
+that leaves room for the other copies of a trial."""
+_BYTES_OF_TRAINED = 28
+"""Beside a trained value itself: its two sums, its noise, its gradient, and Adam's moments."""
+_UNKNOWN_MEMORY = 4 << 30
+"""For a device that does not tell its own, as Apple's GPUs share the CPU's."""
 _MAX_WIDTH = 1024
 _PLACES_PER_EXAMPLE = 4
 """With more places than examples, fewer draw the same one, which saves calls."""
@@ -38,8 +43,8 @@ _PASSES = 3
 """What writing out, clipping and adding a gradient costs, for each of its values."""
 _EXACT_PRODUCT = 3
 """What the product of factors costs in float64, with their Gram matrices, as a multiple of that in float32."""
-_ACCELERATION = 30
-"""How many times faster than a CPU another device computes a value. A guess."""
+_ACCELERATION = 150
+"""How many times faster than a CPU's core another device computes a value. A guess, from 1 TB/s against 7 GB/s."""
 
 
 class _Work(TorchDispatchMode):
@@ -87,9 +92,17 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
         batches = mean + math.sqrt(2 * mean * math.log(width))  # about the most examples that draw one place
         return batches * (call + factored + width * place) + expected * _EXACT_PRODUCT * product
 
-    room = MAX_VALUES if device.type == "cpu" else _MAX_DEVICE_VALUES
+    room = MAX_VALUES if device.type == "cpu" else _room_on(device, model)
     widest = max(1, min(_MAX_WIDTH, _PLACES_PER_EXAMPLE * expected, room // held))
     return min(range(1, widest + 1), key=cost)
+
+
+def _room_on(device: torch.device, model: IsolatedModel) -> int:
+    """Return how many values a batch may compute. The free memory would depend on earlier examples."""
+    properties = getattr(getattr(torch, device.type, None), "get_device_properties", None)
+    total = _UNKNOWN_MEMORY if properties is None else properties(device).total_memory
+    taken = model.bytes_on(device) + _BYTES_OF_TRAINED * sum(each.numel() for each in model.parameters)
+    return int(_MEMORY_SHARE * (total - taken)) // torch.float32.itemsize
 
 
 def takes_other_lengths(model: IsolatedModel, blank: Example) -> bool:
@@ -109,7 +122,7 @@ def takes_other_lengths(model: IsolatedModel, blank: Example) -> bool:
             with (
                 suppress(Exception),
                 warnings.catch_warnings(action="ignore"),
-                model.state.protected(),
+                model.protected(),
                 torch.no_grad(),
             ):
                 model.loss_of(on_tensors(partial(resized, length, other), blank))

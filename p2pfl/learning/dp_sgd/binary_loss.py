@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 
-from p2pfl.learning.dp_sgd.isolated_model import LOGITS, IsolatedModel, Loss, Scores
+from p2pfl.learning.dp_sgd.isolated_model import LOGITS, IsolatedModel, Loss, Scores, unless_flagged
 from p2pfl.learning.nested import Nested
 
 _OTHER_SCORES = (-0.25, 1.25)
@@ -67,18 +67,19 @@ class BinaryLoss:
     def _probe(self, model: IsolatedModel, name: str, blank_scores: Tensor, blank_targets: Tensor) -> bool:
         """Return whether the label 1 raises each score that the loss accepts, and the label 0 lowers it."""
 
-        def pull(score: float, label: int) -> float:
+        def pull(score: float, label: int) -> Tensor:
             scores = _filled(blank_scores, score)
-            with suppress(Exception):  # A loss of probabilities refuses other scores.
+            with suppress(Exception), model.flagging() as flags:  # A loss of probabilities refuses other scores.
                 loss, slopes = self._differentiate(model, name, scores, _filled(blank_targets, label))
-                are_separate_labels = blank_targets.numel() == 2 and slopes.sum().abs() > 0.02 * slopes.abs().sum()
-                if loss.isfinite() and not are_separate_labels:
-                    return float((slopes * _toward_class_one(scores)).sum()) * (1 - 2 * label)
-            return 0.0
+                counts = loss.isfinite()[0]
+                if blank_targets.numel() == 2:  # They may be separate labels.
+                    counts &= ~(slopes.sum().abs() > 0.02 * slopes.abs().sum())
+                toward_label = (slopes * _toward_class_one(scores)).sum() * (1 - 2 * label)
+                return unless_flagged(toward_label.where(counts, 0.0), flags, 0.0)
+            return scores.new_zeros((), dtype=torch.float32)
 
-        return all(
-            pull(0.5, label) > 0 and not any(pull(score, label) < 0 for score in _OTHER_SCORES) for label in (0, 1)
-        )
+        pulls = torch.stack([pull(score, label) for score in (0.5, *_OTHER_SCORES) for label in (0, 1)])
+        return bool((pulls[:2] > 0).all() & ~(pulls[2:] < 0).any())
 
     def _differentiate(self, model: IsolatedModel, name: str, scores: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Return each row's loss, [n], and its derivatives by the scores, [n, 1 or 2]."""
@@ -106,8 +107,9 @@ def _cross_entropy(logits: Tensor, target: Tensor) -> Tensor:
 
 
 def _filled(blank: Tensor, of_class_one: float) -> Tensor:
-    values = [1 - of_class_one, of_class_one]
-    return blank.new_tensor(values[-blank.numel() :]).reshape(blank.shape)
+    filled = torch.full_like(blank, of_class_one)
+    filled.view(-1)[:-1].fill_(1 - of_class_one)
+    return filled
 
 
 def _toward_class_one(scores: Tensor) -> Tensor:
@@ -117,4 +119,4 @@ def _toward_class_one(scores: Tensor) -> Tensor:
         return torch.ones_like(scores)
     # Log probabilities move by (-p1, p0). That also serves for logits, whose loss reads only their difference.
     are_logarithms = (scores <= 0).all(1, keepdim=True)
-    return scores.softmax(1).flip(1).where(are_logarithms, 1.0) * scores.new_tensor([-1, 1])
+    return scores.softmax(1).flip(1).where(are_logarithms, 1.0) * torch.arange(-1, 2, 2, device=scores.device)

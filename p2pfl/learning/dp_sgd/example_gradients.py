@@ -13,6 +13,7 @@ Three measures ensure that, for any model and loss:
   and each example that a dataset reads, has a new seed.
 """
 
+import math
 import os
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -24,14 +25,15 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.crypto.masking.gaussian import Integers
+from p2pfl.learning.dp_sgd.arithmetic import indices_on
 from p2pfl.learning.dp_sgd.autograd_check import NotIsolated, compare_with_autograd
 from p2pfl.learning.dp_sgd.batch_width import batch_width, takes_other_lengths
 from p2pfl.learning.dp_sgd.binary_loss import BinaryLoss
 from p2pfl.learning.dp_sgd.clipped_sum import ClippedSum, PlainSum
-from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss, in_mode, logits_in
+from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss, in_mode, logits_in, unless_flagged
 from p2pfl.learning.dp_sgd.mean_loss import is_loss_a_mean
 from p2pfl.learning.dp_sgd.private_layers import held_still
+from p2pfl.learning.dp_sgd.range_checks import OUT_OF_RANGE
 from p2pfl.learning.dp_sgd.state_probe import FILLS, HAS_STATE, StateProbe
 from p2pfl.learning.examples import DatasetExamples, Examples
 from p2pfl.learning.nested import Nested, each, on_tensors
@@ -45,6 +47,8 @@ _MAX_SHAPES = 4096
 _FEW_SHAPES = 4
 """So many shapes in a step may be buckets of padded lengths. A guess."""
 _MAX_OUTPUTS = 100
+_PARTS = 4
+"""A batch that fails is divided into so many. That takes as many calls as halving, and half as many waits."""
 _NOT_FINITE = "the loss or the gradient is not finite; lower the learning rate, or scale the inputs"
 
 
@@ -62,6 +66,19 @@ class Objective(NamedTuple):
     name: str
     blame: Callable[[str], AbstractContextManager[None]]
     is_in_model: bool = False
+
+
+_Read = Callable[[list[int]], Example]
+"""Stacks copies of the examples at n indices to [n, 1, ...], on the device."""
+
+
+class _Batch(NamedTuple):
+    """`examples` has their indices by their places, which are below `width`. Other places are empty."""
+
+    read: _Read
+    examples: dict[int, int]
+    width: int
+    seed: int
 
 
 class ExampleGradients:
@@ -115,14 +132,19 @@ class ExampleGradients:
         self._has_state = False
 
     @property
+    def device(self) -> torch.device:
+        """That of the trained parameters."""
+        return self._parameters[0].device
+
+    @property
     def fails_always(self) -> bool:
         """Whether all examples of the last steps counted as zero."""
         return self._failures_in_a_row >= max(1, min(_TRIALS, len(self._examples)))
 
-    def sum(self, chosen: Tensor) -> Integers:
+    def sum(self, chosen: Tensor) -> Tensor:
         """Return the sum of the clipped gradients of the examples at these indices, int64 [trained values].
 
-        It is scaled so that a gradient of the norm `clip` has the norm `noisy_sum.CLIP_UNITS`.
+        It is on the `device`, and scaled so that a gradient of the norm `clip` has the norm `noisy_sum.CLIP_UNITS`.
 
         Raises:
             RoundFailed: see `verify`.
@@ -139,20 +161,19 @@ class ExampleGradients:
         if not self._is_verified:
             self.verify()
         self._binary.begin_step()
-        added = 0
-        wide_batches = 0
         with self._secret_generators(), held_still(self._model):
             shapes = self._by_shape(chosen)
             model = self._isolated()
             rows = (_first(read([index])) for indices, read in shapes for index in indices)
             # A model may reject all synthetic values. Without state, a real row gives equal readings too.
             probe = StateProbe(model, self.objective.loss, islice(rows, _TRIALS), (*FILLS, torch.clone))
+            batches = []
             for indices, read in shapes:
                 width = self._width(model, read(indices[:1]))
-                for batch in self._draw_batches(indices, width):
-                    added += self._add(total, model, read, batch, width, self._seed())
-                    wide_batches += width > 1
+                batches += [_Batch(read, each, width, self._seed()) for each in self._draw_batches(indices, width)]
+            added = self._add_all(total, model, batches)
             self._verify_unchanged(probe)
+        wide_batches = sum(batch.width > 1 for batch in batches)
         self.has_many_shapes |= self._public_shapes and len(shapes) > _FEW_SHAPES and wide_batches > len(chosen) / 2
         self.undone = self.undone or model.undone()
         self._failures_in_a_row = 0 if added else self._failures_in_a_row + len(chosen)
@@ -195,7 +216,7 @@ class ExampleGradients:
             suppress(Exception),
             self._secret_generators(),
             torch.no_grad(),
-            model.state.protected(),
+            model.protected(),
             in_mode(self._model, training=False),
         ):
             dtypes = {each.dtype for each in self._model.parameters() if each.is_floating_point()}
@@ -264,37 +285,48 @@ class ExampleGradients:
         return int.from_bytes(self._entropy(7))
 
     def _sent(self, batch: Nested) -> Nested:
-        return on_tensors(lambda tensor: send(tensor, self._parameters[0].device), batch)
+        return on_tensors(lambda tensor: send(tensor, self.device), batch)
 
     def _secret_generators(self) -> AbstractContextManager[None]:
-        return secretly_seeded(self._entropy, self._parameters[0].device)
+        return secretly_seeded(self._entropy, self.device)
 
-    def _by_shape(self, chosen: Tensor) -> list[tuple[list[int], Callable[[list[int]], Example]]]:
-        """Return the readable examples of each shape, and what stacks copies of n of them to [n, 1, ...]."""
+    def _by_shape(self, chosen: Tensor) -> list[tuple[list[int], _Read]]:
+        """Return the indices of the readable examples of each shape, which go to the device together."""
         if not isinstance(self._examples, DatasetExamples):
-            return [(chosen.tolist(), self._from_memory)] if len(chosen) else []
-        examples: dict[int, Example] = {}
-        shapes: dict[Hashable, list[int]] = {}
-
-        def read(indices: list[int]) -> Nested:
-            return each(_stacked, *(examples[index] for index in indices))
-
+            if not len(chosen):
+                return []
+            together = on_tensors(lambda tensor: tensor[:, None], self._examples.take(chosen))
+            return [(chosen.tolist(), self._reader(chosen.tolist(), self._sent(together)))]
+        shapes: dict[Hashable, dict[int, Example]] = {}
         for index, alone in zip(chosen.tolist(), chosen[:, None], strict=True):
             torch.default_generator.manual_seed(self._seed())
             try:
                 with self.objective.blame("data"):
-                    examples[index] = self._sent(self._examples.take(alone))
-                    shape = _shape(examples[index])
-                    if shape not in shapes:
-                        read([index])  # If it cannot be stacked, it must fail here, where that ends no step.
-                    shapes.setdefault(shape, []).append(index)
+                    example = self._examples.take(alone)
+                    shape = _shape(example)
+                    if shape not in shapes:  # If it cannot be stacked, it must fail here, where that ends no step.
+                        self._reader([index], self._sent(each(_stacked, example)))([index])
+                    shapes.setdefault(shape, {})[index] = example
             except P2pflError as error:
                 self.fault = str(error)
-        return [(indices, read) for indices in shapes.values()]
+        return [
+            (list(examples), self._reader(list(examples), self._sent(each(_stacked, *examples.values()))))
+            for examples in shapes.values()
+        ]
 
-    def _from_memory(self, indices: list[int]) -> Nested:
-        batch = self._examples.take(torch.from_numpy(np.array(indices, np.int64)))
-        return on_tensors(lambda tensor: tensor[:, None], self._sent(batch))
+    def _reader(self, indices: list[int], together: Nested) -> _Read:
+        """Return what reads from the examples with these indices, given what `_stacked` has made of them."""
+        row_of = {index: row for row, index in enumerate(indices)}
+
+        def read(wanted: list[int]) -> Nested:
+            rows = [row_of[index] for index in wanted]
+            on_device = indices_on(self.device, rows)
+            return each(
+                lambda values: values.index_select(0, on_device) if isinstance(values, Tensor) else values(rows),
+                together,
+            )
+
+        return read
 
     def _width(self, model: IsolatedModel, stacked: Example) -> int:
         key = (_shape(stacked), self._model.training)
@@ -306,7 +338,7 @@ class ExampleGradients:
             if may_be_unpadded and takes_other_lengths(model, blank):
                 self._widths[key] = 1
             else:
-                self._widths[key] = batch_width(model, blank, self._expected, self._parameters[0].device)
+                self._widths[key] = batch_width(model, blank, self._expected, self.device)
         return self._widths[key]
 
     def _draw_batches(self, indices: list[int], width: int) -> list[dict[int, int]]:
@@ -329,37 +361,48 @@ class ExampleGradients:
         places: list[int] = generator.integers(width, size=len(indices)).tolist()
         return places
 
-    def _add(
-        self,
-        total: ClippedSum | PlainSum,
-        model: IsolatedModel,
-        read: Callable[[list[int]], Example],
-        batch: dict[int, int],
-        width: int,
-        seed: int,
-    ) -> int:
-        """Add a batch, given the indices of its examples by their places. Return how many of them count."""
-        filler = next(iter(batch.values()))  # Any example fills the empty places; their gradients are dropped.
+    def _add_all(self, total: ClippedSum | PlainSum, model: IsolatedModel, batches: list[_Batch]) -> int:
+        """Add the batches, and return how many examples count. Unless one fails, this waits for the device once."""
+        added = 0
+        while batches:
+            outcomes = [self._add(total, model, batch) for batch in batches]
+            counts = [outcome for outcome in outcomes if isinstance(outcome, Tensor)]
+            read_counts = iter(torch.stack(counts).cpu().tolist() if counts else ())
+            again = []
+            for batch, outcome in zip(batches, outcomes, strict=True):
+                count = next(read_counts) if isinstance(outcome, Tensor) else -1
+                if count >= 0:
+                    added += count
+                    if count < len(batch.examples):
+                        self.fault = _NOT_FINITE
+                elif batch.width > 1:
+                    again += self._parts_of(batch)
+                else:
+                    self.fault = outcome if isinstance(outcome, str) else f"{OUT_OF_RANGE}; correct the dataset"
+            batches = again
+        return added
+
+    def _parts_of(self, failed: _Batch) -> list[_Batch]:
+        """Divide a batch until the failing example is alone, so that all others still count, in their places."""
+        entries = list(failed.examples.items())
+        if len(entries) == 1:  # It may fail only under `vmap`.
+            return [_Batch(failed.read, {0: entries[0][1]}, 1, self._seed())]
+        return [failed._replace(examples=dict(entries[first::_PARTS])) for first in range(min(_PARTS, len(entries)))]
+
+    def _add(self, total: ClippedSum | PlainSum, model: IsolatedModel, batch: _Batch) -> Tensor | str:
+        """Return how many examples count. A batch that fails adds nothing, and gives its error, or on a device -1."""
+        filler = next(iter(batch.examples.values()))  # Any example fills the empty places; their gradients are dropped.
         try:
-            with self.objective.blame("loss"), seeded(seed, self._parameters[0].device):
-                stacked = read(list(map(batch.get, range(width), repeat(filler))))
+            with self.objective.blame("loss"), seeded(batch.seed, self.device), model.flagging() as flags:
+                stacked = batch.read(list(map(batch.examples.get, range(batch.width), repeat(filler))))
                 targets = on_tensors(torch.clone, stacked[1])  # The loss may change them in place.
-                gradients, losses, scores = model.gradients(stacked) if width > 1 else model.gradient(_first(stacked))
+                is_wide = batch.width > 1
+                gradients, losses, scores = model.gradients(stacked) if is_wide else model.gradient(_first(stacked))
                 ratios = self._binary.ratios(model, scores, targets, losses)
         except P2pflError as error:
-            fault = str(error)  # The error itself holds on to the activations.
-        else:
-            added = total.add(gradients, losses, list(batch), ratios)
-            if added < len(batch):
-                self.fault = _NOT_FINITE
-            return added
-        if len(batch) > 1:  # Halve the batch until the failing example is alone, so that all others still count.
-            entries = list(batch.items())
-            return sum(self._add(total, model, read, dict(half), width, seed) for half in (entries[::2], entries[1::2]))
-        if width > 1:  # It may fail only under `vmap`.
-            return self._add(total, model, read, {0: filler}, 1, self._seed())
-        self.fault = fault
-        return 0
+            return str(error)  # The error itself holds on to the activations.
+        losses = unless_flagged(losses.to(self.device), flags, math.nan)
+        return unless_flagged(total.add(gradients, losses, list(batch.examples), ratios), flags, -1)
 
 
 def _shape(value: Nested) -> Hashable:
@@ -374,11 +417,16 @@ def _shape(value: Nested) -> Hashable:
     return (kind,)
 
 
-def _stacked(*values: Nested) -> Nested:
-    """Stack tensors. `vmap` takes nothing else, so an example with other values is always alone."""
-    if len(values) == 1 and not isinstance(values[0], Tensor):
-        return values[0]
-    return torch.stack(values)
+def _stacked(*values: Nested) -> Tensor | Callable[[list[int]], Nested]:
+    """Stack tensors. For other values, return what gives one row's: `vmap` takes none, so such an example is alone."""
+    if isinstance(values[0], Tensor):
+        return torch.stack(values)
+
+    def of_one(rows: list[int]) -> Nested:
+        (row,) = rows
+        return values[row]
+
+    return of_one
 
 
 def _first(stacked: Example) -> Nested:

@@ -72,7 +72,7 @@ class Factoring(TorchFunctionMode):
         if func in _DIFFERENTIATING and self._uses:  # The result would depend on a twin in a second way.
             raise RuntimeError("a model that differentiates itself is computed one example at a time")
         is_layer = (func is functional.linear or func is functional.conv2d) and len(args) > 1 and not kwargs
-        if is_layer and id(args[1]) in self._indices and args[1].requires_grad and self._is_plain_pass():
+        if is_layer and id(args[1]) in self._indices and args[1].requires_grad and self._is_plain_pass(args[1]):
             return self._layer(func, *args)
         return func(*args, **(kwargs or {}))
 
@@ -99,9 +99,9 @@ class Factoring(TorchFunctionMode):
                 whole[index] = torch.zeros_like(stand_in)
         return whole, factors
 
-    def _is_plain_pass(self) -> bool:
+    def _is_plain_pass(self, weight: Tensor) -> bool:
         is_transformed = torch._C._functorch.maybe_current_level() != self._level or forward_ad._current_level >= 0
-        return torch.is_grad_enabled() and not is_transformed and not torch.is_autocast_enabled("cpu")
+        return torch.is_grad_enabled() and not is_transformed and not _is_under_autocast(weight.device.type)
 
     def _layer(self, func: Any, inputs: Tensor, weight: Tensor, *others: Any) -> Any:
         unfold: _Unfold
@@ -132,9 +132,13 @@ class Factoring(TorchFunctionMode):
 
 
 def may_be_factored(weight: Tensor) -> bool:
-    """Return whether a parameter is large enough, and on the CPU, which has float64 for the exact products."""
-    is_plain = type(weight) is Tensor and weight.is_cpu and weight.dtype == torch.float32
+    """Return whether a parameter is large enough. Its device must also have `arithmetic.has_exact_products`."""
+    is_plain = type(weight) is Tensor and weight.dtype == torch.float32
     return is_plain and weight.ndim > 1 and weight.numel() >= _MIN_WEIGHT
+
+
+def _is_under_autocast(device_type: str) -> bool:
+    return torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type)
 
 
 def _rows(features: int, inputs: Tensor) -> Tensor:

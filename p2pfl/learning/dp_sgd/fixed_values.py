@@ -21,7 +21,12 @@ _Masks = Iterator[tuple[Tensor, Tensor]]
 
 
 def fixed_values(model: nn.Module) -> dict[Tensor, Tensor]:
-    """Return a mask for each trained parameter that has fixed values. It is True there, and broadcasts."""
+    """Return those of the `fixed_masks` that fix any value."""
+    return {parameter: mask for parameter, mask in fixed_masks(model).items() if mask.any()}
+
+
+def fixed_masks(model: nn.Module) -> dict[Tensor, Tensor]:
+    """Return a mask for each trained parameter that may have fixed values. It is True there, and broadcasts."""
     of_owners: dict[tuple[nn.Module, Tensor], Tensor] = {}
     for layer in model.modules():
         for parameter, mask in (*_padding(layer), *_pruned(layer), *_orthogonal(layer)):
@@ -32,7 +37,7 @@ def fixed_values(model: nn.Module) -> dict[Tensor, Tensor]:
         for parameter in layer.parameters(recurse=False):
             if parameter in masks:
                 masks[parameter] = masks[parameter] & of_owners.get((layer, parameter), False)
-    return {parameter: mask for parameter, mask in masks.items() if mask.any()}
+    return masks
 
 
 def fixed_buffers(model: nn.Module) -> set[str]:
@@ -82,12 +87,12 @@ def _padding(layer: nn.Module) -> _Masks:
     table = getattr(layer, "base_layer", layer)  # peft's wrapper looks its own table up with the same index.
     if not isinstance(table, nn.Embedding | nn.EmbeddingBag) or table.padding_idx is None:
         return
-    is_padding = torch.arange(table.num_embeddings) == table.padding_idx % table.num_embeddings
+    padding = table.padding_idx % table.num_embeddings
     if table is not layer:
         for adapter in getattr(layer, "lora_embedding_A", {}).values():
-            yield adapter, is_padding.to(adapter.device)
+            yield adapter, torch.arange(table.num_embeddings, device=adapter.device) == padding
     elif (weight := _stored(layer, "weight")) is not None:
-        yield weight, is_padding.to(weight.device)[:, None]
+        yield weight, torch.arange(table.num_embeddings, device=weight.device)[:, None] == padding
 
 
 def _pruned(layer: nn.Module) -> _Masks:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.core.terms.shared import EXAMPLES, HELD_OUT_CLASSES, INTERVAL_SUFFIX
 from p2pfl.crypto.masking.gaussian import Gaussian, Integers
-from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, with_noise
+from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, add_noise
 
 Reals = NDArray[np.float64]
 Cells = dict[int, int]
@@ -67,10 +67,12 @@ def _divided(place: int, amount: int, share: float) -> Cells:
 
 
 def noisy_counts(counts: Integers, terms: ExampleTerms, gaussian: Gaussian) -> Integers:
-    """Return one member's counts with the whole noise, which may make them negative. See `with_noise`."""
+    """Return one member's counts with the whole noise, which may make them negative. See `add_noise`."""
     scale = CLIP_UNITS // SENSITIVITY
     in_counts = terms.model_copy(update={"clip": CLIP_UNITS / scale})
-    return np.rint(with_noise(counts * scale, in_counts, gaussian)).astype(np.int64)
+    total = counts * scale
+    unit = add_noise(total, gaussian.take(len(total)), in_counts)
+    return np.rint(total * unit).astype(np.int64)
 
 
 class _Estimate(NamedTuple):

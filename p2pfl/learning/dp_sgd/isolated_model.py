@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from p2pfl.learning.dp_sgd.arithmetic import has_exact_products
 from p2pfl.learning.dp_sgd.factors import Factoring, Factors, may_be_factored
 from p2pfl.learning.dp_sgd.range_checks import RangeChecks
 from p2pfl.learning.dp_sgd.reachable_state import MODEL, ReachableState
@@ -38,6 +39,7 @@ class IsolatedModel:
         self._model = model
         self._loss = loss
         self.parameters = parameters
+        self._is_on_cpu = parameters[0].is_cpu
         self.state = ReachableState(model, loss)
         trained = {id(parameter): index for index, parameter in enumerate(parameters)}
         tables: list[Any] = [table for layer in model.modules() for table in (vars(layer), layer._parameters)]
@@ -49,7 +51,24 @@ class IsolatedModel:
         ]
         # A layer's backward hook may change the gradient of its weight, which it would not see as factors.
         hooks = (nn.modules.module._global_backward_hooks, *(layer._backward_hooks for layer in model.modules()))
-        self._may_factor = not any(hooks)
+        self._may_factor = not any(hooks) and has_exact_products(parameters[0].device)
+        self._flags: list[Tensor] | None = None
+
+    @contextmanager
+    def protected(self, *, compares: bool = False) -> Iterator[None]:
+        """Do `ReachableState.protected`, and keep values that are out of range from a device's kernels."""
+        with self.state.protected(compares=compares), nullcontext() if self._is_on_cpu else RangeChecks(self._flags):
+            yield
+
+    @contextmanager
+    def flagging(self) -> Iterator[list[Tensor]]:
+        """Let calls that begin within this context not wait for a device. See `RangeChecks` for the yielded flags."""
+        outer = self._flags
+        self._flags = flags = list[Tensor]()
+        try:
+            yield flags
+        finally:
+            self._flags = outer
 
     def gradient(self, example: Example) -> Gradients:
         """Differentiate one example without `vmap`, which works for any model."""
@@ -57,7 +76,7 @@ class IsolatedModel:
             return self._differentiate(example, trained)
 
     def plain_gradient(self, example: Example) -> Gradients:
-        """Differentiate the real parameters, as a plain loop does. Call it only within `state.protected`."""
+        """Differentiate the real parameters, as a plain loop does. Call it only within `protected`."""
         with torch.enable_grad(), _own_autocast_cache():
             return self._differentiate(example, self.parameters, retain_graph=True)
 
@@ -80,7 +99,7 @@ class IsolatedModel:
             return loss, others[0]
 
         # The fused kernels of attention have no rule for `vmap`.
-        with torch.no_grad(), sdpa_kernel(SDPBackend.MATH), self.state.protected(), meter or nullcontext():
+        with torch.no_grad(), sdpa_kernel(SDPBackend.MATH), self.protected(), meter or nullcontext():
             trained = [parameter.detach() for parameter in self.parameters]
             factorable = {
                 index: each.detach() for index, each in enumerate(trained) if self._may_factor and may_be_factored(each)
@@ -104,8 +123,12 @@ class IsolatedModel:
     @contextmanager
     def isolating_loss(self) -> Iterator[None]:
         """Undo what calls of the loss write within the context."""
-        with self._on_stand_ins(), nullcontext() if self.parameters[0].is_cpu else RangeChecks():
+        with self._on_stand_ins():
             yield
+
+    def bytes_on(self, device: torch.device) -> int:
+        """Return the size of the model's parameters on a device."""
+        return sum(each.numel() * each.element_size() for each in self._model.parameters() if each.device == device)
 
     def name_of(self, parameter: Tensor) -> str:
         return next(name for name, other in self._model.named_parameters() if other is parameter)
@@ -121,15 +144,14 @@ class IsolatedModel:
         return sorted(self.state.changed_outside_model() | (self.state.changed & self.saved_paths()))
 
     def loss_of(self, *batches: tuple[Nested, Nested]) -> Tensor:
-        """Return the loss of the batches' joined outputs, as a scalar. Call it only within `state.protected`."""
+        """Return the loss of the batches' joined outputs, as a scalar. Call it only within `protected`."""
         return self._loss_and_scores(*batches)[0]
 
     def _loss_and_scores(self, *batches: tuple[Nested, Nested]) -> tuple[Tensor, Scores]:
-        with nullcontext() if self.parameters[0].is_cpu else RangeChecks():
-            pairs = [(call(self._model, inputs), targets) for inputs, targets in batches]
-            outputs, targets = pairs[0] if len(pairs) == 1 else each(_joined, *pairs)
-            scores = _scores(outputs)  # first, because the loss may change them in place
-            loss = self._loss(outputs, targets)
+        pairs = [(call(self._model, inputs), targets) for inputs, targets in batches]
+        outputs, targets = pairs[0] if len(pairs) == 1 else each(_joined, *pairs)
+        scores = _scores(outputs)  # first, because the loss may change them in place
+        loss = self._loss(outputs, targets)
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             raise ValueError("the loss must be a tensor with one number, such as a mean")
         return (loss.reshape(()) if loss.ndim else loss), scores
@@ -142,7 +164,7 @@ class IsolatedModel:
 
     @contextmanager
     def _on_stand_ins(self) -> Iterator[list[Tensor]]:
-        with self.state.protected(), torch.enable_grad(), _own_autocast_cache():
+        with self.protected(), torch.enable_grad(), _own_autocast_cache():
             # Leaves, as the parameters are: `torch.autocast` rounds the gradients of other tensors in another way.
             trained = [parameter.data.requires_grad_() for parameter in self.parameters]
             with self._replaced(trained):
@@ -232,6 +254,11 @@ def _own_autocast_cache() -> Iterator[None]:
         yield
     finally:
         torch.clear_autocast_cache()
+
+
+def unless_flagged(values: Tensor, flags: Sequence[Tensor], instead: float) -> Tensor:
+    """Return the values, or if any of the flags from `IsolatedModel.flagging` is true, `instead` in their place."""
+    return values.masked_fill(torch.stack(list(flags)).any(), instead) if flags else values
 
 
 def logits_in(outputs: Nested) -> Nested:

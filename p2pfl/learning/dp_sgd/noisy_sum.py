@@ -6,14 +6,15 @@ each example's clipped gradient is a vector of integers, the sum is exact, and t
 """
 
 import math
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import MAX_ROUNDING
 from p2pfl.core.terms import ExampleTerms
-from p2pfl.crypto.masking.gaussian import Gaussian, Integers
+from p2pfl.crypto.masking.gaussian import Integers
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 CLIP_UNITS = 2**36
 """Gradients are scaled so that the clip becomes this integer. Then the sum of 2^27 examples fits into int64."""
@@ -21,12 +22,10 @@ SAFE_LENGTH = CLIP_UNITS * (1 - 1e-6)
 """The limit that callers put on a scaled gradient's norm. Its margin covers the error of computing that in float64."""
 DEVIATION = 2.0**24
 """The standard deviation of the noise, in its own, coarser units."""
-PIECE = 1 << 16
-"""So many values are processed at a time, so that intermediate results stay in a core's cache."""
 
 
-def with_noise(total: Integers, terms: ExampleTerms, gaussian: Gaussian) -> NDArray[np.float64]:
-    """Return a sum with noise of at least `terms.noise` times the clip, in the unit of the gradients, [size].
+def add_noise[Whole: (Integers, Tensor)](total: Whole, noise: Whole, terms: ExampleTerms) -> float:
+    """Give a sum noise of at least `terms.noise` times the clip, in place. Return what 1 then stands for.
 
     The sum is divided by a whole number m and rounded down, which gives the units of the noise. If one example moves
     the sum by `CLIP_UNITS` at most, it moves the quotient by less than `CLIP_UNITS` / m + sqrt(size), because rounding
@@ -34,19 +33,15 @@ def with_noise(total: Integers, terms: ExampleTerms, gaussian: Gaussian) -> NDAr
 
     Args:
         total: the sum of the examples' gradients, int64 [size], where `CLIP_UNITS` stands for `terms.clip`.
+        noise: new values of a discrete Gaussian with the deviation `DEVIATION`, [size], on the same device.
         terms: the terms of the noise; `verify_rounding` must accept them.
-        gaussian: draws noise of the deviation `DEVIATION`.
     """
     allowed_move = DEVIATION / terms.noise
     rounding_move = math.sqrt(len(total))
     divisor = math.floor(CLIP_UNITS / (allowed_move - rounding_move)) + 1  # m
-    noisy = np.empty(len(total), np.float64)
-    for begin in range(0, len(total), PIECE):
-        piece = total[begin : begin + PIECE]
-        noisy[begin : begin + PIECE] = (piece // divisor + gaussian.take(len(piece))) * (
-            divisor * terms.clip / CLIP_UNITS
-        )
-    return noisy
+    total //= divisor
+    total += noise
+    return divisor * terms.clip / CLIP_UNITS
 
 
 def verify_rounding(noise: float, clip: float, size: int) -> None:

@@ -7,6 +7,7 @@ write a lookup or a loss have become a few operations.
 
 from collections.abc import Callable, Mapping
 from functools import cache, partial
+from itertools import islice
 from typing import Any
 
 import torch
@@ -21,31 +22,50 @@ _Rule = Callable[[_Arguments], dict[str, Any]]
 
 
 class RangeChecks(TorchDispatchMode):
-    """Raises `IndexError` where a CPU's kernel would raise."""
+    """Raises `IndexError` where a CPU's kernel would raise, for which it waits for the device.
+
+    With `flags`, it replaces those values instead, and appends a scalar that says whether there was any. The caller
+    must drop all that was computed under a true flag. Autograd saves the values as they were, so the backward pass
+    needs these checks too.
+    """
 
     supports_higher_order_operators = True
 
+    def __init__(self, flags: list[Tensor] | None = None) -> None:
+        super().__init__()
+        self._flags = flags
+
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        name, positions = _described(func)
+        name, defaults = _described(func)
         if name in _COMPOSITE:
             with self:
                 return func._op_dk(DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
-        if name in _RULES:
-            given = dict(zip(positions, args, strict=False)) | kwargs
-            for key, valid in _RULES[name](given).items():
-                pairs = zip(given[key], valid, strict=True) if isinstance(valid, list) else [(given[key], valid)]
-                if any(new is not old and bool((new != old).any()) for old, new in pairs):
-                    raise IndexError(OUT_OF_RANGE)
-        return func(*args, **kwargs)
+        if name not in _RULES:
+            return func(*args, **kwargs)
+        given = defaults | dict(zip(defaults, args, strict=False)) | kwargs
+        valid = _RULES[name](given)
+        for key, values in valid.items():
+            pairs = zip(given[key], values, strict=True) if isinstance(values, list) else [(given[key], values)]
+            for old, new in pairs:
+                if new is not old:
+                    self._note((new != old).any())
+        given |= valid
+        return func(*islice(given.values(), len(args)), **{key: given[key] for key in kwargs})
+
+    def _note(self, is_out_of_range: Tensor) -> None:
+        if self._flags is not None and not is_out_of_range.is_cpu:
+            self._flags.append(is_out_of_range)
+        elif is_out_of_range:
+            raise IndexError(OUT_OF_RANGE)
 
 
 @cache
-def _described(operation: Any) -> tuple[str, list[str]]:
-    """Return the name that an operation shares with its variant in place, and the names of its arguments."""
+def _described(operation: Any) -> tuple[str, dict[str, Any]]:
+    """Return the name that an operation shares with its variant in place, and the defaults of all arguments."""
     if not hasattr(operation, "_schema"):  # such as `cond`
-        return "", []
-    return operation._opname.rstrip("_"), [each.name for each in operation._schema.arguments]
+        return "", {}
+    return operation._opname.rstrip("_"), {each.name: each.default_value for each in operation._schema.arguments}
 
 
 def _within(indices: Tensor, size: int, *, from_end: bool = False) -> Tensor:
@@ -77,7 +97,8 @@ def _subscripts(given: _Arguments) -> dict[str, Any]:
 
 
 def _tokens(given: _Arguments) -> dict[str, Any]:
-    valid = {"indices": _within(given["indices"], len(given.get("weight", given.get("self"))))}
+    size = given["num_weights"] if "num_weights" in given else len(given.get("weight", given.get("self")))
+    valid = {"indices": _within(given["indices"], size)}
     if "offsets" in given and len(given["offsets"]):  # The first is 0, and none is below the one before it.
         offsets = given["offsets"].clamp(0, len(given["indices"]))
         valid["offsets"] = torch.cat([torch.zeros_like(offsets[:1]), offsets[1:]]).cummax(0).values
@@ -127,10 +148,11 @@ _OPERATIONS: dict[_Rule, str] = {
     partial(_along_dimension, from_end=True): "index_fill",
     _flat: "take put",
     _subscripts: "index index_put _index_put_impl",
-    _tokens: "embedding embedding_renorm _embedding_bag _embedding_bag_forward_only",
-    _labels: "nll_loss_forward nll_loss2d_forward multi_margin_loss _linear_cross_entropy_batch_chunked "
-    "_linear_cross_entropy_batch_chunked_no_reduction",
-    _label_lists: "multilabel_margin_loss_forward",
+    _tokens: "embedding embedding_renorm _embedding_bag _embedding_bag_forward_only embedding_dense_backward "
+    "_embedding_bag_backward _embedding_bag_per_sample_weights_backward",
+    _labels: "nll_loss_forward nll_loss2d_forward multi_margin_loss nll_loss_backward nll_loss2d_backward "
+    "multi_margin_loss_backward _linear_cross_entropy_batch_chunked _linear_cross_entropy_batch_chunked_no_reduction",
+    _label_lists: "multilabel_margin_loss_forward multilabel_margin_loss_backward",
     _probabilities("self", "target"): "binary_cross_entropy",
     _coins: "bernoulli",
     _rates: "poisson",

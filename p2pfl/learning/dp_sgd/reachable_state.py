@@ -17,7 +17,7 @@ from collections import OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property, lru_cache, partial
-from itertools import compress
+from itertools import chain, compress
 from operator import delitem, is_, setitem
 from pathlib import Path
 from types import (
@@ -92,7 +92,11 @@ class ReachableState:
         search.add("loss", loss)
         self.changed: set[str] = set()
         self.written: set[str] = set()
-        self._holders = [(holder, holder.read()) for holder in search.holders]
+        held = [(holder, holder.read()) for holder in search.holders]
+        self._holders = [each for each in held if each[0].table is None]
+        self._table_holders = [each for each in held if each[0].table is not None]
+        self._tables = [holder.table for holder, _ in held if holder.table is not None]
+        self._of_tables = _contents(self._tables)
         self._empty = search.empty
         self._empty_containers = [container for _, container in search.empty]
         self._tensors = [_SavedTensor(path, tensor) for path, tensor in search.tensors]
@@ -136,7 +140,10 @@ class ReachableState:
         for path, container in compress(self._empty, self._empty_containers):
             self.changed.add(path)
             container.clear()
-        for holder, saved in self._holders:
+        # A model has hundreds of plain dicts, which seldom change. One pass compares them all.
+        sizes, keys, values = _contents(self._tables)
+        are_same = (sizes, keys) == self._of_tables[:2] and all(map(is_, values, self._of_tables[2], strict=False))
+        for holder, saved in self._holders if are_same else [*self._table_holders, *self._holders]:
             now = holder.read() if holder.table is None else holder.table
             if list(now) != list(saved) or not all(map(is_, now.values(), saved.values(), strict=False)):
                 keys = [key for key in saved if not _is_same(saved[key], now.get(key, _ABSENT))]
@@ -405,6 +412,11 @@ def _path(parent: str, key: object) -> str:
     if not isinstance(key, str) or not key.replace("_", "").isalnum():
         return parent
     return f"{parent}.{key}" if parent else key
+
+
+def _contents(tables: list[_Entries]) -> tuple[list[int], list[Any], list[Any]]:
+    """Return the sizes, all keys and all values."""
+    return list(map(len, tables)), list(chain(*tables)), list(chain(*map(dict.values, tables)))
 
 
 def _is_same(one: object, other: object) -> bool:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.learning.dp_sgd.autograd_check import CPU_TOLERANCE, DEVICE_TOLERANCE
-from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss
+from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss, unless_flagged
 from p2pfl.learning.nested import Nested, on_tensors, tensors
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task
@@ -50,7 +50,7 @@ class StateProbe:
                 with suppress(Exception):  # A row may hold a tensor that cannot be filled.
                     self._example = on_tensors(of_inputs, example[0]), on_tensors(of_targets, example[1])
                 self._before = self._read()
-                if any(each.any() for name, each in self._before.items() if not name.startswith(_OF_LABEL)):
+                if _any([each.any() for name, each in self._before.items() if not name.startswith(_OF_LABEL)]):
                     return
 
     def warm_up(self) -> None:
@@ -66,31 +66,41 @@ class StateProbe:
         after = self._read()
         if after.keys() != self._before.keys():
             return True
+        changes = []
         for name, before in self._before.items():
-            if before.equal(after[name]):
-                continue
+            if before.shape != after[name].shape:
+                return True
             tolerance = DEVICE_TOLERANCE if name == _OF_MODEL and not before.is_cpu else CPU_TOLERANCE
             tolerance = max(tolerance, torch.finfo(before.dtype).eps)
-            if before.shape != after[name].shape or (before - after[name]).abs().max() > tolerance * before.abs().max():
-                return True
-        return False
+            changes.append((before - after[name]).abs().max() > tolerance * before.abs().max())
+        return _any(changes)
 
     def _read(self) -> _Reading:
         """Return what can be computed. The steps report errors, and no example may end a training by one."""
         reading: _Reading = {}
         if self._example is None:
             return reading
-        with suppress(Exception, SystemExit), self._outputs(self._example) as (outputs, targets):
+        with (
+            suppress(Exception, SystemExit),
+            self._model.flagging() as flags,
+            self._outputs(self._example) as (outputs, targets),
+        ):
+            of_model = flags[:]
+
+            def note(name: str, values: Tensor) -> None:  # Where a CPU has raised, a device reads zeros.
+                reading[name] = unless_flagged(values.detach().clone(), flags, 0.0)
+
             # Other members steer the model, and could move its outputs to where the loss shows nothing.
             made_up = on_tensors(_synthetic_output, outputs)
             leaves = [each for each in tensors(made_up) if each.requires_grad]
             for name, target in {"example": targets, **self._labels(leaves, targets)}.items():
                 with suppress(Exception, SystemExit):
                     loss = self._loss(*on_tensors(torch.clone, (made_up, target)))
-                    reading[f"{name}: loss"] = loss.detach().clone()
+                    note(f"{name}: loss", loss)
                     gradients = torch.autograd.grad(loss, leaves, materialize_grads=True)
-                    reading[f"{name}: gradient"] = torch.cat([each.flatten() for each in gradients])
-            reading[_OF_MODEL] = self._loss(outputs, targets).detach().clone()
+                    note(f"{name}: gradient", torch.cat([each.flatten() for each in gradients]))
+                flags[:] = of_model
+            note(_OF_MODEL, self._loss(outputs, targets))
         usable = {name: each for name, each in reading.items() if each.is_floating_point() and each.numel()}
         return {name: each.nan_to_num(0, 0, 0) for name, each in usable.items()}
 
@@ -102,7 +112,7 @@ class StateProbe:
             return {}
         classes = 2 if targets.is_floating_point() else max(2, outputs[0].numel())
         labels = np.random.default_rng(self._seed).choice(classes, min(classes, _CLASSES), replace=False)
-        return {f"{_OF_LABEL} {label}": torch.tensor(label).to(targets).reshape(targets.shape) for label in labels}
+        return {f"{_OF_LABEL} {label}": torch.full_like(targets, int(label)) for label in labels}
 
     @contextmanager
     def _outputs(self, example: Example) -> Iterator[tuple[Nested, Nested]]:
@@ -117,6 +127,12 @@ class StateProbe:
         finally:
             random.setstate(of_python)
             np.random.set_state(of_numpy)
+
+
+def _any(conditions: Sequence[Tensor]) -> bool:
+    """Return whether any of these scalars is true, and wait for a device once."""
+    on_device = [each for each in conditions if not each.is_cpu]
+    return any(each for each in conditions if each.is_cpu) or (bool(on_device) and bool(torch.stack(on_device).any()))
 
 
 def _synthetic_output(like: Tensor) -> Tensor:

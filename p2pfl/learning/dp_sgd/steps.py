@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import cast
 
 import torch
@@ -28,12 +29,13 @@ from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.dp_sgd.clipped_sum import PlainSum
 from p2pfl.learning.dp_sgd.example_gradients import ExampleGradients, Objective
-from p2pfl.learning.dp_sgd.fixed_values import fixed_values
+from p2pfl.learning.dp_sgd.fixed_values import fixed_masks
 from p2pfl.learning.dp_sgd.isolated_model import in_mode, without_traces
-from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION, verify_rounding, with_noise
+from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION, add_noise, verify_rounding
 from p2pfl.learning.dp_sgd.private_layers import recurrent_on_cudnn, verify_layers
 from p2pfl.learning.dp_sgd.sampling_units import SamplingUnits
 from p2pfl.learning.dp_sgd.spectral_norms import one_power_iteration
+from p2pfl.learning.dp_sgd.step_noise import drawing
 from p2pfl.learning.dp_sgd.table_gradients import TableGradients
 from p2pfl.learning.steps.local_steps import Stepped
 from p2pfl.learning.steps.task_steps import TaskSteps
@@ -181,7 +183,6 @@ class PrivateGradients:
         self._model = model
         self._units = units
         self._unfrozen = _unfrozen(model)
-        self._streams: tuple[Coins, Gaussian] | None = None
         self._unused_loss_test_seeds = list(_LOSS_TEST_SEEDS) if tests_loss else []
         self._noted_templates: set[str] = set()
         self._unreported_notes: list[str] = []
@@ -203,10 +204,6 @@ class PrivateGradients:
         """See `ExampleGradients.accepts_real_examples`."""
         return not isinstance(self.clipped, ExampleGradients) or self.clipped.accepts_real_examples()
 
-    def reseed(self) -> None:
-        """Let the next step take new secret seeds for sampling and noise."""
-        self._streams = None
-
     def step(self) -> None:
         """Set `.grad` of each trained parameter to a new noisy gradient.
 
@@ -215,26 +212,29 @@ class PrivateGradients:
         """
         if _unfrozen(self._model) != self._unfrozen:
             raise RoundFailed("parameters were frozen, unfrozen or replaced after DP-SGD was set up; do that before")
-        noise = self.noise
-        if self._streams is None:
-            self._streams = Coins(noise.suite, noise.entropy(SEED_BYTES), self.rate), noise.gaussian(DEVIATION)
-        coins, gaussian = self._streams
-        chosen = self._units.rows(coins.take(len(self._units)))
-        self._set_gradients(torch.from_numpy(with_noise(self.clipped.sum(chosen), noise.terms, gaussian)))
+        size = sum(parameter.numel() for parameter in self.parameters)
+        with drawing(partial(self.noise.gaussian, DEVIATION), size, self.clipped.device) as noise:
+            total = torch.as_tensor(self.clipped.sum(self._draw_rows()), device=self.clipped.device)
+            unit = add_noise(total, noise(), self.noise.terms)
+        self._set_gradients(total, unit)
 
     def step_without_dp(self) -> None:
         """Make a script's `step` with neither clipping nor noise, for a trial's baseline, which has no peer."""
-        coins = Coins(self.noise.suite, self.noise.entropy(SEED_BYTES), self.rate)
         plain = PlainSum(self.parameters)
-        cast("ExampleGradients", self.clipped).add_to(plain, self._units.rows(coins.take(len(self._units))))
-        self._set_gradients(plain.total)
+        cast("ExampleGradients", self.clipped).add_to(plain, self._draw_rows())
+        self._set_gradients(plain.total, 1.0)
 
-    def _set_gradients(self, total: torch.Tensor) -> None:
-        parts = total.div_(self.divisor).split([parameter.numel() for parameter in self.parameters])
-        fixed = fixed_values(self._model)
+    def _draw_rows(self) -> torch.Tensor:
+        coins = Coins(self.noise.suite, self.noise.entropy(SEED_BYTES), self.rate)
+        return self._units.rows(coins.take(len(self._units)))
+
+    def _set_gradients(self, total: torch.Tensor, unit: float) -> None:
+        parts = total.split([parameter.numel() for parameter in self.parameters])
+        fixed = fixed_masks(self._model)
         for parameter, part in zip(self.parameters, parts, strict=True):
+            values = part.to(torch.promote_types(parameter.dtype, torch.float32)).mul_(unit / self.divisor)
             # In the parameter's own memory format, as autograd gives it.
-            parameter.grad = torch.empty_like(parameter).copy_(part.view(parameter.shape).to(parameter.dtype))
+            parameter.grad = torch.empty_like(parameter).copy_(values.view(parameter.shape))
             if parameter in fixed:
                 parameter.grad.masked_fill_(fixed[parameter], 0)
 
@@ -351,7 +351,6 @@ class PrivateSteps(TaskSteps):
 
     def _run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
         """Return nan as the loss. `steer` sees only noisy gradients, and the models that came of them."""
-        self.private.reseed()
         self.model.train()
         steps = 0
         while goes_on(steps):

@@ -108,6 +108,9 @@ class TableGradients:
         fault: why a row last counted as zero, for the operator; empty if none has.
     """
 
+    device = torch.device("cpu")
+    """Where the sum is."""
+
     def __init__(self, model: nn.Module, examples: Examples, clip: float) -> None:
         self._scaling = nn.Sequential(model.get_submodule("scaling"), model.get_submodule("gain"))
         self._layers = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]

@@ -52,7 +52,7 @@ class GradientWatch:
         self._trained = {parameter for parameter in model.parameters() if parameter.requires_grad}
         self._hook = ExitStack()
         self._unused_gradients = 0
-        self._lengths: dict[Tensor, float] = {}
+        self._lengths: dict[Tensor, Tensor] = {}
         """Of each parameter's last gradient. Only measured until a round's first step of an optimizer."""
         self._has_stepped = False
         self._reported: set[tuple[object, Mistake]] = set()
@@ -121,5 +121,7 @@ def _grad_scalers() -> list[GradScaler]:
     return [each for each in referrers if issubclass(type(each), GradScaler) and each.is_enabled()]
 
 
-def _gradient_length(parameter: Tensor) -> float:
-    return 0.0 if parameter.grad is None else float(vector_norm(parameter.grad.float()))
+def _gradient_length(parameter: Tensor) -> Tensor:
+    """Return a scalar on the parameter's device, so that only a comparison waits for it."""
+    length: Tensor = parameter.new_zeros(()) if parameter.grad is None else vector_norm(parameter.grad.float())
+    return length

@@ -25,7 +25,7 @@ def engine(model, dataset=ROWS, loss=cross_entropy, rate=1.0, **more):
 def clipped_sum(private, rows=range(12)):
     """Return a sum without noise, in clips. Each row keeps its place."""
     private.clipped._draw_places = lambda indices, width: [index % width for index in indices]
-    return private.clipped.sum(torch.tensor(rows)) / CLIP_UNITS
+    return private.clipped.sum(torch.tensor(rows)).cpu().numpy() / CLIP_UNITS
 
 
 def by_hand(model, losses):

@@ -51,7 +51,7 @@ def clipped_sum(model, dataset, loss):
     terms = ExampleTerms(noise=1.0, clip=1.0, epsilon=3.0, rate=0.25)
     noise = ExampleNoise(terms, suite("aes", clock=time.perf_counter), os.urandom)
     clipped = dataset_gradients(model, dataset, loss, noise=noise, batch_size=8).clipped
-    total = torch.from_numpy(clipped.sum(torch.arange(len(dataset))) / CLIP_UNITS).float()
+    total = clipped.sum(torch.arange(len(dataset))) / CLIP_UNITS
     assert not clipped.fault
     return total
 
@@ -109,4 +109,4 @@ def test_a_gradient_that_underflows_is_no_fault(bias):
 def test_no_ratio_lets_a_gradient_exceed_the_clip(ratio):
     total = ClippedSum([torch.zeros(1)], clip=1.0)
     total.add([torch.full((2, 1), 50.0)], torch.zeros(2), [0], torch.full((2,), ratio))
-    assert 0.99 * CLIP_UNITS < total.total()[0] <= CLIP_UNITS
+    assert 0.99 * CLIP_UNITS < int(total.total()[0]) <= CLIP_UNITS

@@ -293,7 +293,7 @@ def test_no_rounding_takes_a_gradient_beyond_the_clip_and_no_full_batch_overflow
     for value in 1 + torch.rand(8):
         total = ClippedSum([torch.zeros(size)], clip)
         total.add([(value * clip).expand(MAX_PLACES, size)], torch.zeros(MAX_PLACES), list(range(MAX_PLACES)))
-        assert 0.9999 < np.linalg.norm(total.total() / MAX_PLACES / CLIP_UNITS) <= 1
+        assert 0.9999 < np.linalg.norm(total.total().numpy() / MAX_PLACES / CLIP_UNITS) <= 1
 
 
 def test_single_rows_give_the_integers_of_a_batch_and_overflow_nothing():
@@ -305,7 +305,7 @@ def test_single_rows_give_the_integers_of_a_batch_and_overflow_nothing():
     many = ClippedSum([torch.zeros(1)], 1.0)
     for _ in range(600):
         many.add([torch.ones(1, 1)], torch.zeros(1), [0])
-    assert 599.9 < many.total()[0] / CLIP_UNITS <= 600
+    assert 599.9 < int(many.total()[0]) / CLIP_UNITS <= 600
 
 
 @pytest.mark.parametrize("row", [(X[0] * math.nan, Y[0]), (X[0], Y[0] + 7), (X[0, :5], Y[0]), (object(), 0), None])

@@ -143,7 +143,7 @@ def test_one_row_more_adds_exactly_its_own_integers(value):
 def total_of(slopes, inputs, places, clip=1.0):
     total = ClippedSum([torch.zeros(slopes.shape[2], inputs.shape[2])], clip)
     total.add([Factors(slopes, inputs, lambda each: each)], torch.zeros(len(slopes)), places)
-    return total.total()
+    return total.total().numpy()
 
 
 @pytest.mark.parametrize("clip", [1e-9, 1.0, 1e9])
@@ -162,5 +162,5 @@ def test_positions_that_cancel_leave_the_sum_of_many_rows_exact():
     assert np.array_equal(total_of(slopes, inputs, list(range(600))), sum(each))
     # Whether larger sums round otherwise depends on the BLAS, so check the bound itself.
     integers = IntegerFactors(Factors(slopes, inputs, lambda each: each), torch.arange(512))
-    slopes, inputs = integers.scaled(np.ones(512, bool), CLIP_UNITS / integers.norms)
+    slopes, inputs = integers.scaled(CLIP_UNITS / integers.squares.sqrt(), torch.zeros(512, dtype=torch.bool))
     assert (slopes.abs().T @ inputs.abs()).max() < 2**53

@@ -271,7 +271,7 @@ def test_a_loss_may_draw_secret_numbers_and_be_changed_between_steps(model):
     private = engine(model, divided_by(lambda _: settings["scale"] + torch.rand(()) + np.random.rand()))
     private.step()
     settings["scale"] = 300
-    assert len({private.clipped.sum(torch.tensor([1])).tobytes() for _ in range(3)}) > 1
+    assert len({private.clipped.sum(torch.tensor([1])).numpy().tobytes() for _ in range(3)}) > 1
 
 
 @pytest.mark.parametrize("has_cudnn", [False, True])

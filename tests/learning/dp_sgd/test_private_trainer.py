@@ -16,7 +16,7 @@ from p2pfl.core.terms import AveragingTerms, ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.dp_sgd import batch_width
 from p2pfl.learning.dp_sgd.example_gradients import ExampleGradients, Objective
-from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
+from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, DEVIATION, add_noise
 from p2pfl.learning.dp_sgd.private_layers import verify_layers
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.examples import DatasetExamples, joined
@@ -183,7 +183,7 @@ def test_private_steps_learn_something() -> None:
     one = trainer(noise=1.0, batch_size=40, local_steps=60)
     start = flatten(one.model)
     trained = one.train(start, 0)
-    assert one.evaluate(trained.vector)["accuracy"] > one.evaluate(start)["accuracy"] + 0.2
+    assert one.evaluate(trained.vector)["accuracy"] > 0.9 > 0.8 > one.evaluate(start)["accuracy"]
     assert trained.steps == 60
 
 
@@ -249,7 +249,9 @@ def test_the_noise_is_at_least_its_multiple_of_what_one_example_can_move_the_rou
     size, terms = 400, ExampleTerms(noise=noise, clip=2.0, epsilon=3.0, rate=0.25)
 
     def released(total, noise_value):
-        return with_noise(total, terms, SimpleNamespace(take=lambda count: np.full(count, noise_value)))
+        total = torch.tensor(total)
+        unit = add_noise(total, torch.full((size,), int(noise_value)), terms)
+        return total.numpy() * unit
 
     before = np.full(size, -1)  # just below a step of the rounding, so that each value gains by it
     moved = np.linalg.norm(released(before + CLIP_UNITS // 20, 0) - released(before, 0))

@@ -1,6 +1,5 @@
 """New jobs let members fit their steps and noise to their rows, unless the proposer rules that out."""
 
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,14 +10,12 @@ from p2pfl.core.example_privacy import log_moment
 from p2pfl.core.privacy_account import CHARGED_ORDERS
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.dp_sgd import steps as private_steps
-from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
+from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS, DEVIATION, add_noise
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.learning.task import Data, Examples, load_agreed_task, read_data
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.tables.input_layout import InputLayout
-
-NO_NOISE = SimpleNamespace(take=lambda size: np.zeros(size, np.int64))
 
 
 def propose(banks, **values):
@@ -110,19 +107,18 @@ def test_the_steps_that_are_made_cost_no_more_than_the_journal_says(banks, monke
         rates.append(int(rate * 2**64) / 2**64)
         return coins(suite, seed, rate)
 
-    def noted_noise(total, terms, gaussian):
-        # Find the unit of the noise, and how many of them one clipped row can move the rounded sum.
-        one_unit = SimpleNamespace(take=lambda size: np.ones(size, np.int64))
-        unit = with_noise(np.zeros_like(total), terms, one_unit)[0]
-        row = np.full_like(total, int(CLIP_UNITS / len(total) ** 0.5))
-        before = np.full_like(total, -1)  # just below a multiple of the unit, so that rounding adds most
-        move = with_noise(before + row, terms, NO_NOISE) - with_noise(before, terms, NO_NOISE)
-        assert gaussian.deviation == DEVIATION
-        noises.append(DEVIATION * unit / np.linalg.norm(move))
-        return with_noise(total, terms, gaussian)
+    def noted_noise(total, noise, terms):
+        # Find by how many units of the noise one clipped row can move the rounded sum.
+        before = np.full(len(total), -1)  # just below a multiple of the unit, so that rounding adds most
+        after = before + int(CLIP_UNITS / len(total) ** 0.5)
+        for each in (before, after):
+            add_noise(each, np.zeros_like(each), terms)
+        assert 0.7 < noise.double().std() / DEVIATION < 1.3
+        noises.append(DEVIATION / np.linalg.norm(after - before))
+        return add_noise(total, noise, terms)
 
     monkeypatch.setattr(private_steps, "Coins", noted_coins)
-    monkeypatch.setattr(private_steps, "with_noise", noted_noise)
+    monkeypatch.setattr(private_steps, "add_noise", noted_noise)
     trainer = trainer_with(banks, job, 300, count)
     assert trainer.train(trainer.start(), 0).steps == len(noises) == steps
     shares = [
