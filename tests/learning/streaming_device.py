@@ -57,6 +57,7 @@ class StreamingDevice(OtherDevice):
         self.Stream, self.Event = Stream, lambda blocking: Event(self)
         self.under_way, self.most_under_way, self.beside_computing = [], 0, 0
         self._default = self._current = Stream()
+        self._selected = None
         self._waited = Counter()
         self._uses, self._writes = defaultdict(Counter), defaultdict(Counter)
         self._pinned, self._owners, self._recorded = set(), {}, set()
@@ -69,7 +70,16 @@ class StreamingDevice(OtherDevice):
         return self._current
 
     @contextmanager
+    def device(self, device):
+        before, self._selected = self._selected, device
+        try:
+            yield
+        finally:
+            self._selected = before
+
+    @contextmanager
     def stream(self, stream):
+        assert self._selected == DEVICE, "leaving this stream would take memory on GPU 0"
         before, self._current = self._current, stream
         try:
             yield

@@ -15,6 +15,8 @@ The code relies on these rules of torch:
 3. Freed memory of a device is reused at once on the stream that allocated it. So that stream must have waited for all
    others that used it, or they must be registered with `Tensor.record_stream`.
 4. Freed pinned memory is reused only when its copies are done ("HostAllocator design" in CachingHostAllocator.h).
+5. Leaving another GPU's stream sets the current GPU, which since CUDA 12 takes memory there. That fails if it is full,
+   as GPU 0 may be for a script on `cuda:1`. Leaving `torch.cuda.device` takes none (pull request 94864 of torch).
 """
 
 import math
@@ -55,7 +57,7 @@ def send(tensor: Tensor, device: torch.device) -> Tensor:
     side = _side_stream(device)
     current = runtime.current_stream(device)
     staged = _pinned(tensor.shape, tensor.dtype).copy_(tensor)  # may be freed at once: rule 4
-    with runtime.stream(side):
+    with runtime.device(device), runtime.stream(side):  # rule 5
         sent = staged.to(device, non_blocking=True)
     current.wait_stream(side)  # rule 1
     sent.record_stream(current)  # rule 3
@@ -248,7 +250,7 @@ def _on_side_stream(device: torch.device) -> Iterator[None]:
     current = runtime.current_stream(device)
     side.wait_stream(current)  # rule 1
     try:
-        with runtime.stream(side):
+        with runtime.device(device), runtime.stream(side):  # rule 5
             yield
     finally:
         current.wait_stream(side)  # rules 1 and 3

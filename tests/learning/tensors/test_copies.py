@@ -152,7 +152,7 @@ def there_and_back(module, where, size, delay=lambda: None):
     delay()
     module["overwrite"]([(target, torch.from_numpy(vector))])
     runtime = module["RUNTIMES"][where.type]
-    with runtime.stream(runtime.Stream(where)):
+    with runtime.device(where), runtime.stream(runtime.Stream(where)):
         np.testing.assert_array_equal(target.cpu().numpy(), vector)
 
 
