@@ -12,6 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.node.jobs.training.script import channel
 from p2pfl.node.jobs.training.script.messages import Refusal
@@ -34,12 +35,14 @@ class Member:
     Attributes:
         before_last_byte: by round, what happens before the last byte of `keep` is sent.
         stored: for each checkpoint, the rounds in its `keep`; None if it has no `keep`.
+        warned: for each checkpoint, how many warnings the run has by then.
     """
 
     def __init__(self, path, monkeypatch):
         self.folder = banks(path, nn.Linear(2, 1), rounds=ROUNDS + 1, local_steps=1)[0]
         self.has_weights = [threading.Event() for _ in range(ROUNDS)]
         self.before_last_byte, self.trained, self.stored, self.notes = {}, [], [], []
+        self.warned = []
         self.checks = None
         encode = TorchWeights.kept_state
         monkeypatch.setattr(TorchWeights, "kept_state", lambda *given: self._with_late_byte(encode(*given)))
@@ -61,6 +64,7 @@ class Member:
                 vector = worker.train(round, vector, 1.0, True)[0].vector
                 self.has_weights[round].set()
                 worker.persist(checkpoints, Checkpoint(round + 1, vector, None))
+                self.warned.append(len(read_warnings(run)))
                 state = new_state()
                 if kept := stored_keep(run):
                     TorchWeights(nn.Linear(2, 1), [state]).restore(kept)
@@ -118,7 +122,7 @@ def test_the_peer_has_the_weights_before_keep_and_the_checkpoint_has_both(member
     with pytest.raises(Done):
         member.script()
     assert had_weights == [True]
-    assert (member.stored, member.notes) == (["0", "01", "012"], [])
+    assert (member.stored, member.notes, member.warned) == (["0", "01", "012"], [], [0, 0, 0])
 
 
 @pytest.mark.parametrize(("round", "stored"), [(0, [None, "1", "12"]), (1, ["0", "0", "02"])])
@@ -130,6 +134,7 @@ def test_a_script_that_dies_before_keep_does_not_train_that_round_again(member, 
         member.script()
     assert (member.trained, member.stored) == ([0, 1, 2], stored)
     assert [f"after round {round + 1} had arrived" in note for note in member.notes] == [True]
+    assert member.warned == [0] * round + [1] * (ROUNDS - round)
 
 
 def test_a_script_that_only_loses_its_connection_keeps_its_newer_states(member):

@@ -8,7 +8,14 @@ import threading
 from concurrent.futures import Future
 from pathlib import Path
 
+from p2pfl.core.text import round_text
 from p2pfl.node.disk.kept_file import KeptFile
+from p2pfl.node.disk.warnings_file import add_warning
+
+LOST_KEEP = (
+    "the script's connection ended before the states in keep after {round} had arrived, so the round counts, but its "
+    "checkpoint has the states from before; a script that was started again goes on with those"
+)
 
 
 class FollowingKeep:
@@ -25,6 +32,7 @@ class FollowingKeep:
         self, arriving: Future[KeptFile | None], previous: bytearray | KeptFile, folder: Path, round: int
     ) -> None:
         self.round = round
+        self.warning = LOST_KEEP.format(round=round_text(round))
         self._arriving = arriving
         self._states = previous
         self._folder = folder
@@ -36,6 +44,8 @@ class FollowingKeep:
     def file(self) -> KeptFile:
         """Return the states to store with the round."""
         with self._choosing:
+            if self.is_lost():  # No later round may tell, since this one can be the last of the job or of the peer.
+                add_warning(self._folder.parent, self.warning)
             self._states = self._arriving.result() or self._states
             if not isinstance(self._states, KeptFile):  # The trainer's state already expects a file.
                 self._states = KeptFile.receive(self._folder, [memoryview(self._states)])

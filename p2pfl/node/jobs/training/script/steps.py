@@ -19,7 +19,6 @@ from torch import Tensor
 from p2pfl.core.algorithm_traits import Traits
 from p2pfl.core.arrays import copy_all, empty_bytes
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import round_text
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.vector_layout import moments_length
 from p2pfl.learning.constants import constants_of, tensors_of
@@ -50,10 +49,6 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.jobs.training.script.values import Values
 
-LOST_KEEP = (
-    "the script's connection ended before the states in keep after {round} had arrived, so the round counts, but its "
-    "checkpoint has the states from before; a script that was started again goes on with those"
-)
 _HALVES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
@@ -271,7 +266,7 @@ class ScriptSteps(LocalSteps):
             return kept
         if kept.is_lost():
             self._lost_keep = kept.round
-            self._notes.append(LOST_KEEP.format(round=round_text(kept.round)))
+            self._notes.append(kept.warning)
         self.kept = kept.file()
         return self.kept
 
