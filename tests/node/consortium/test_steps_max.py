@@ -1,6 +1,5 @@
 """New jobs let members fit their steps and noise to their rows, unless the proposer rules that out."""
 
-
 import numpy as np
 import pytest
 import torch
