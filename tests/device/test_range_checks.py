@@ -1,5 +1,7 @@
 """No row of DP-SGD, and none of its own probes, trips an assertion in a kernel. That would end the process."""
 
+import itertools
+
 import numpy as np
 import pytest
 import torch
@@ -7,7 +9,8 @@ from torch import nn
 from torch.nn import functional as F  # noqa: N812
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.dp_sgd.isolated_model import without_traces
+from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel, without_traces
+from p2pfl.learning.dp_sgd.state_probe import FILLS, StateProbe
 from tests.device.chosen import DEVICE
 from tests.device.private import engine
 
@@ -38,6 +41,12 @@ USES = {
     "take": torch.take,
     "embedding": lambda scores, labels: F.embedding(labels, scores.T),
     "bag": lambda scores, labels: F.embedding_bag(labels[None], scores.T),
+    "transcript": lambda scores, labels: F.ctc_loss(scores.log_softmax(1)[None], labels[None], [1], [1]),
+    "masked": lambda scores, labels: scores.masked_scatter(
+        torch.arange(4, device=labels.device) < labels, scores[0, 1:].detach()
+    ),
+    "repeats": lambda scores, labels: scores.repeat_interleave(labels // 4 + 2, 0, output_size=2),
+    "unpool": lambda scores, labels: F.max_unpool1d(scores[None, :, :1], labels[None, None], 4),
     "coin": lambda scores, labels: scores + 0 * torch.bernoulli(labels / 3),
     "draw": lambda scores, labels: scores + 0 * torch.multinomial(4.0 - labels, 1, True),
 }
@@ -62,7 +71,7 @@ def test_a_row_with_a_value_out_of_range_counts_as_zero(use, public_shapes):
     assert "out of range" in private.take_note()
 
 
-@pytest.mark.parametrize("name", ["cross_entropy", "of images", "bag"])
+@pytest.mark.parametrize("name", ["cross_entropy", "of images", "bag", "transcript", "repeats"])
 def test_an_evaluation_in_inference_mode_is_checked(name):
     scores, labels = SCORES[:1].to(DEVICE), torch.tensor([3], device=DEVICE)
     with without_traces(nn.Linear(4, 4).to(DEVICE)), torch.inference_mode():
@@ -114,3 +123,26 @@ def test_a_frozen_layer_may_stay_on_the_cpu():
     private = engine(model, [(SCORES[0], 0)])
     private.step()
     assert not private.take_note()
+
+
+class HeadOnCpu(nn.Embedding):
+    def forward(self, tokens):
+        return super().forward(tokens).cpu()
+
+
+def test_a_loss_of_two_classes_may_be_computed_on_the_cpu():
+    rows = [(torch.tensor(1), 0), (torch.tensor(2), 1)]
+    private = engine(HeadOnCpu(4, 2).to(DEVICE), rows, lambda scores, labels: F.cross_entropy(scores, labels.cpu()))
+    private.step()
+    assert not private.take_note()
+
+
+def test_the_state_of_a_loss_on_the_cpu_is_found():
+    calls = itertools.count(1)
+
+    def loss(scores, _):
+        return scores.sum() * next(calls)
+
+    model = HeadOnCpu(4, 2).to(DEVICE)
+    token = torch.tensor([1], device=DEVICE)
+    assert StateProbe(IsolatedModel(model, [model.weight], loss), loss, [(token, token)], FILLS).has_changed()

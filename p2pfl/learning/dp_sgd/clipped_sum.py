@@ -88,7 +88,7 @@ class ClippedSum:
                 squares += each.squares
             norms = norms.index_copy(0, rows, squares).sqrt_()
         if ratios is not None:
-            norms *= ratios.to(self._dtype).nan_to_num(nan=1.0, posinf=1.0).clamp(min=1.0)
+            norms *= ratios.to(norms).nan_to_num(nan=1.0, posinf=1.0).clamp(min=1.0)
         is_finite = (norms + 0 * losses.float() < math.inf).index_select(0, rows)  # 0 times an infinite loss is nan.
         is_dropped = dropped(is_finite)
         margin = _MARGIN if self._dtype == torch.float64 else _LEVELS * _MARGIN

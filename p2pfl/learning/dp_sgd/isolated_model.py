@@ -16,7 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from p2pfl.learning.dp_sgd.arithmetic import has_exact_products
 from p2pfl.learning.dp_sgd.factors import Factoring, Factors, may_be_factored
-from p2pfl.learning.dp_sgd.range_checks import RangeChecks
+from p2pfl.learning.dp_sgd.range_checks import RangeChecks, checks_on_cpu
 from p2pfl.learning.dp_sgd.reachable_state import MODEL, ReachableState
 from p2pfl.learning.nested import Nested, call, each, tensors
 
@@ -57,7 +57,8 @@ class IsolatedModel:
     @contextmanager
     def protected(self, *, compares: bool = False) -> Iterator[None]:
         """Do `ReachableState.protected`, and keep values that are out of range from a device's kernels."""
-        with self.state.protected(compares=compares), nullcontext() if self._is_on_cpu else RangeChecks(self._flags):
+        checks = checks_on_cpu() if self._is_on_cpu else RangeChecks(self._flags)
+        with self.state.protected(compares=compares), checks:
             yield
 
     @contextmanager
@@ -230,7 +231,7 @@ def without_traces(model: nn.Module, loss: Loss | None = None) -> Iterator[Reach
     """Put the state of a model and a loss back afterwards, and keep a value out of range from breaking the device."""
     is_on_cpu = all(parameter.is_cpu for parameter in model.parameters())
     state = ReachableState(model, loss)
-    with state.protected(), nullcontext() if is_on_cpu else RangeChecks():
+    with state.protected(), checks_on_cpu() if is_on_cpu else RangeChecks():
         yield state
 
 
@@ -258,7 +259,7 @@ def _own_autocast_cache() -> Iterator[None]:
 
 def unless_flagged(values: Tensor, flags: Sequence[Tensor], instead: float) -> Tensor:
     """Return the values, or if any of the flags from `IsolatedModel.flagging` is true, `instead` in their place."""
-    return values.masked_fill(torch.stack(list(flags)).any(), instead) if flags else values
+    return values.masked_fill(torch.stack(list(flags)).any().to(values.device), instead) if flags else values
 
 
 def logits_in(outputs: Nested) -> Nested:

@@ -5,7 +5,9 @@ end a training, which other members see. The checks sit below torch's functions 
 write a lookup or a loss have become a few operations.
 """
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache, partial
 from itertools import islice
 from typing import Any
@@ -38,7 +40,7 @@ class RangeChecks(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name, defaults = _described(func)
-        if name in _COMPOSITE:
+        if name in _COMPOSITE and func.has_kernel_for_dispatch_key(DispatchKey.CompositeImplicitAutograd):
             with self:
                 return func._op_dk(DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
         if name not in _RULES:
@@ -58,6 +60,22 @@ class RangeChecks(TorchDispatchMode):
             self._flags.append(is_out_of_range)
         elif is_out_of_range:
             raise IndexError(OUT_OF_RANGE)
+
+
+@contextmanager
+def checks_on_cpu() -> Iterator[None]:
+    """Check only the loss CTC, whose kernel would leave its memory. A CPU's others raise, and the checks are slow."""
+    original = torch.ctc_loss
+
+    def checked(*args: Any, **kwargs: Any) -> Tensor:
+        with RangeChecks():
+            return original(*args, **kwargs)
+
+    torch.ctc_loss = checked
+    try:
+        yield
+    finally:
+        torch.ctc_loss = original
 
 
 @cache
@@ -120,6 +138,33 @@ def _label_lists(given: _Arguments) -> dict[str, Any]:
     return {"target": given["target"].clamp(-1, _size(given["self"], -1) - 1)}
 
 
+def _transcripts(given: _Arguments) -> dict[str, Any]:
+    targets = given["targets"]
+    labels = _within(targets, given["log_probs"].shape[-1])
+    if targets.ndim == 2:  # The padding is not read, and may be any number.
+        lengths = torch.as_tensor(given["target_lengths"], device=targets.device).reshape(-1, 1)
+        labels = labels.where(torch.arange(targets.shape[1], device=targets.device) < lengths, targets)
+    return {"targets": labels}
+
+
+def _filled_places(given: _Arguments) -> dict[str, Any]:
+    mask, _ = torch.broadcast_tensors(given["mask"], given["self"])
+    return {"mask": given["mask"] & (mask.sum() <= given["source"].numel())}
+
+
+def _repeats(given: _Arguments) -> dict[str, Any]:
+    repeats, size = given["repeats"], given["output_size"]
+    if size is None:  # Then torch waits, and checks them itself.
+        return {}
+    only_first = torch.zeros_like(repeats)
+    only_first[:1].fill_(size)
+    return {"repeats": repeats.where((repeats == repeats.clamp(0, size)).all() & (repeats.sum() == size), only_first)}
+
+
+def _pooled(given: _Arguments) -> dict[str, Any]:
+    return {"indices": _within(given["indices"], math.prod(given["output_size"]))}
+
+
 def _probabilities(*names: str) -> _Rule:
     return lambda given: {name: given[name].nan_to_num(0).clamp(0, 1) for name in names}
 
@@ -153,6 +198,10 @@ _OPERATIONS: dict[_Rule, str] = {
     _labels: "nll_loss_forward nll_loss2d_forward multi_margin_loss nll_loss_backward nll_loss2d_backward "
     "multi_margin_loss_backward _linear_cross_entropy_batch_chunked _linear_cross_entropy_batch_chunked_no_reduction",
     _label_lists: "multilabel_margin_loss_forward multilabel_margin_loss_backward",
+    _transcripts: "_ctc_loss _ctc_loss_backward _cudnn_ctc_loss",
+    _filled_places: "masked_scatter",
+    _repeats: "repeat_interleave",
+    _pooled: "max_unpool2d max_unpool3d",
     _probabilities("self", "target"): "binary_cross_entropy",
     _coins: "bernoulli",
     _rates: "poisson",
@@ -162,6 +211,6 @@ _OPERATIONS: dict[_Rule, str] = {
 _RULES = {name: rule for rule, names in _OPERATIONS.items() for name in names.split()}
 _COMPOSITE = frozenset({
     "cross_entropy_loss", "nll_loss", "nll_loss_nd", "nll_loss2d", "multilabel_margin_loss", "embedding_bag", "one_hot",
-    "take_along_dim",
+    "take_along_dim", "ctc_loss", "repeat_interleave",
 })  # fmt: skip
 """These consist of those operations, but arrive whole under `torch.inference_mode`."""
