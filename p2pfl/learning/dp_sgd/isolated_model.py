@@ -16,7 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from p2pfl.learning.dp_sgd.arithmetic import has_exact_products
 from p2pfl.learning.dp_sgd.factors import Factoring, Factors, may_be_factored
-from p2pfl.learning.dp_sgd.range_checks import RangeChecks, checks_on_cpu
+from p2pfl.learning.dp_sgd.range_checks import checks_on_cpu, checks_on_device
 from p2pfl.learning.dp_sgd.reachable_state import MODEL, ReachableState
 from p2pfl.learning.nested import Nested, call, each, tensors
 
@@ -57,7 +57,7 @@ class IsolatedModel:
     @contextmanager
     def protected(self, *, compares: bool = False) -> Iterator[None]:
         """Do `ReachableState.protected`, and keep values that are out of range from a device's kernels."""
-        checks = checks_on_cpu() if self._is_on_cpu else RangeChecks(self._flags)
+        checks = checks_on_cpu() if self._is_on_cpu else checks_on_device(self._flags)
         with self.state.protected(compares=compares), checks:
             yield
 
@@ -231,7 +231,7 @@ def without_traces(model: nn.Module, loss: Loss | None = None) -> Iterator[Reach
     """Put the state of a model and a loss back afterwards, and keep a value out of range from breaking the device."""
     is_on_cpu = all(parameter.is_cpu for parameter in model.parameters())
     state = ReachableState(model, loss)
-    with state.protected(), checks_on_cpu() if is_on_cpu else RangeChecks():
+    with state.protected(), checks_on_cpu() if is_on_cpu else checks_on_device():
         yield state
 
 

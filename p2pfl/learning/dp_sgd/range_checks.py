@@ -63,6 +63,13 @@ class RangeChecks(TorchDispatchMode):
 
 
 @contextmanager
+def checks_on_device(flags: list[Tensor] | None = None) -> Iterator[None]:
+    """Do `RangeChecks`. Torch runs no compiled code under them, and with `fullgraph=True` it would raise for that."""
+    with torch.compiler.set_stance("force_eager"), RangeChecks(flags):
+        yield
+
+
+@contextmanager
 def checks_on_cpu() -> Iterator[None]:
     """Check only the loss CTC, whose kernel would leave its memory. A CPU's others raise, and the checks are slow."""
     original = torch.ctc_loss

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional
 
 from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel, without_traces
-from p2pfl.learning.dp_sgd.range_checks import OUT_OF_RANGE, RangeChecks
+from p2pfl.learning.dp_sgd.range_checks import OUT_OF_RANGE, RangeChecks, checks_on_device
 
 CLASSES = 4
 PADDING = -100
@@ -45,3 +45,11 @@ def test_what_trips_an_assertion_on_cuda_is_refused_before_the_kernel(use, valid
         assert use(torch.tensor(valid)).equal(plain)
         with pytest.raises(IndexError, match=OUT_OF_RANGE):
             use(torch.tensor(invalid))
+
+
+def test_a_function_that_is_compiled_as_a_whole_graph_works_and_is_checked():
+    lookup = torch.compile(lambda indices: torch.arange(3)[indices], backend="eager", fullgraph=True)
+    with checks_on_device():
+        assert lookup(torch.tensor([2])) == 2
+        with pytest.raises(IndexError, match=OUT_OF_RANGE):
+            lookup(torch.tensor([3]))
