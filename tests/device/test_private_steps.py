@@ -209,6 +209,22 @@ def test_one_row_more_adds_exactly_its_own_clipped_gradient(kind, width, monkeyp
     assert np.array_equal(whole, others + alone)
 
 
+@pytest.mark.usefixtures("mode")
+@pytest.mark.parametrize("value", [1e12, math.nan])
+def test_an_image_reaches_no_other_through_a_grouped_convolution(value, monkeypatch):
+    """Under `vmap`, the rows are the groups of the convolution that gives the gradients of a weight."""
+    monkeypatch.setattr(example_gradients, "batch_width", lambda *_: 8)
+    images = torch.rand(8, 1, 16, 16)
+    images[0] *= value
+    layers = nn.Conv2d(1, 4, 3), nn.Conv2d(4, 16, 3), nn.GroupNorm(4, 16), nn.Conv2d(16, 4, 3), nn.AvgPool2d(10)
+    private = engine(nn.Sequential(*layers, nn.Flatten()).to(DEVICE), TensorDataset(images, LABELS[:8]))
+    private.clipped._draw_places = lambda indices, _: indices
+    alone, others, whole = (private.clipped.sum(rows).cpu().numpy() for rows in (ALL[:1], ALL[1:8], ALL[:8]))
+    assert others.any()
+    # cuDNN may add in another order in each call, whatever the other rows are.
+    assert np.linalg.norm((whole - others - alone) / CLIP_UNITS) < 1e-3
+
+
 @pytest.mark.usefixtures("precision")
 @pytest.mark.parametrize("size", [1, 257, 70_000])
 @pytest.mark.parametrize("clip", [1e-9, 1.0, 1e9])
