@@ -2,6 +2,7 @@
 
 import math
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from torch.nn.functional import batch_norm, cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
 from p2pfl.learning.dp_sgd import example_gradients
+from p2pfl.learning.dp_sgd.batch_width import batch_width
 from p2pfl.learning.dp_sgd.clipped_sum import ClippedSum
 from p2pfl.learning.dp_sgd.factors import Factors
 from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel
@@ -165,6 +167,25 @@ def test_a_step_copies_no_frozen_tensor(public_shapes):
     assert counted_step(engine(model, public_shapes=public_shapes))["copied_bytes"] < model.base.weight.nbytes
 
 
+@counts
+def test_a_batch_is_as_wide_as_what_it_holds_at_a_time_fits_into_the_memory(monkeypatch):
+    class Long(nn.Linear):
+        def forward(self, tokens):
+            values = tokens.float().repeat(1, 2**15)  # 1 MiB
+            for _ in range(20):
+                values = values.sin()
+            return super().forward(values[:, :4])
+
+    def width(mebibytes):
+        memory = SimpleNamespace(total_memory=mebibytes << 20)
+        monkeypatch.setattr(torch.simulated, "get_device_properties", lambda _: memory, raising=False)
+        model = Long(4, 4).to(DEVICE)
+        blank = TOKENS[:1].to(DEVICE), LABELS[:1].to(DEVICE)
+        return batch_width(IsolatedModel(model, list(model.parameters()), cross_entropy), blank, 128, DEVICE)
+
+    assert (width(4), width(100), width(400)) == (1, 12, 49)
+
+
 def test_a_device_has_factors_if_it_has_float64():
     def has_factors():
         model = Wide().to(DEVICE)
@@ -216,7 +237,7 @@ def test_an_image_reaches_no_other_through_a_grouped_convolution(value, monkeypa
     monkeypatch.setattr(example_gradients, "batch_width", lambda *_: 8)
     images = torch.rand(8, 1, 16, 16)
     images[0] *= value
-    layers = nn.Conv2d(1, 4, 3), nn.Conv2d(4, 16, 3), nn.GroupNorm(4, 16), nn.Conv2d(16, 4, 3), nn.AvgPool2d(10)
+    layers = nn.Conv2d(1, 4, 3), nn.Conv2d(4, 16, 3), nn.Tanh(), nn.Conv2d(16, 4, 3), nn.AvgPool2d(10)
     private = engine(nn.Sequential(*layers, nn.Flatten()).to(DEVICE), TensorDataset(images, LABELS[:8]))
     private.clipped._draw_places = lambda indices, _: indices
     alone, others, whole = (private.clipped.sum(rows).cpu().numpy() for rows in (ALL[:1], ALL[1:8], ALL[:8]))

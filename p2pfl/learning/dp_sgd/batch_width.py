@@ -7,6 +7,7 @@ choice counts the work for a blank example. It must depend on no example's value
 import math
 import random
 import warnings
+import weakref
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -24,8 +25,8 @@ MAX_VALUES = 1 << 26
 """The most values that a batch of several examples computes, activations and gradients together: 256 MiB in float32. A
 guess at what fits into memory beside everything else."""
 _MEMORY_SHARE = 1 / 4
-"""Of what the model leaves of another device's memory, a batch computes so much; only a part is held at a time. A guess
-that leaves room for the other copies of a trial."""
+"""Of what the model leaves of another device's memory, a batch holds at most so much. A guess that leaves room for
+the other copies of a trial."""
 _BYTES_OF_TRAINED = 28
 """Beside a trained value itself: its two sums, its noise, its gradient, and Adam's moments."""
 _UNKNOWN_MEMORY = 4 << 30
@@ -43,25 +44,44 @@ _PASSES = 3
 """What writing out, clipping and adding a gradient costs, for each of its values."""
 _EXACT_PRODUCT = 3
 """What the product of factors costs in float64, with their Gram matrices, as a multiple of that in float32."""
-_ACCELERATION = 150
-"""How many times faster than a CPU's core another device computes a value. A guess, from 1 TB/s against 7 GB/s."""
+_ACCELERATION = 1000
+"""How many times more values another device computes in the time of a call. On an H200, a call of BERT under `vmap`
+takes as long as about a hundred of its rows."""
 
 
 class _Work(TorchDispatchMode):
-    """Counts operations, the values that they write, and the arithmetic in their products of matrices."""
+    """Counts operations, the values that they write, and the arithmetic in their products of matrices.
 
-    operations = 0
-    values = 0
-    flops = 0
+    `most_bytes` is the most memory that their results have held at a time.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.operations = self.values = self.flops = self.most_bytes = 0
+        self._bytes = 0
+        self._held: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         self.operations += 1
         if not func.is_view:
-            self.values += sum(tensor.numel() for tensor in tensors(result))
+            for tensor in tensors(result):
+                self.values += tensor.numel()
+                self._hold(tensor)
         if count := flop_registry.get(func.overloadpacket):
             self.flops += count(*args, **(kwargs or {}), out_val=result)
         return result
+
+    def _hold(self, tensor: torch.Tensor) -> None:
+        if tensor.is_cpu or tensor.layout != torch.strided or (storage := tensor.untyped_storage()) in self._held:
+            return
+        self._held.add(storage)
+        self._bytes += storage.nbytes()
+        self.most_bytes = max(self.most_bytes, self._bytes)
+        weakref.finalize(storage, self._release, storage.nbytes())
+
+    def _release(self, size: int) -> None:
+        self._bytes -= size
 
 
 def batch_width(model: IsolatedModel, blank: Example, expected: int, device: torch.device) -> int:
@@ -83,7 +103,7 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
     factors = [(each.slopes, each.unfold(each.inputs)) for each in gradients if isinstance(each, Factors)]
     factored = sum(slopes.shape[2] * inputs.shape[2] for slopes, inputs in factors)
     product = sum(2 * slopes.numel() * inputs.shape[2] for slopes, inputs in factors) / _FLOPS_PER_VALUE
-    held = work.values + 2 * sum(slopes.numel() + inputs.numel() for slopes, inputs in factors)  # in float64
+    of_factors = 2 * sum(slopes.numel() + inputs.numel() for slopes, inputs in factors)  # in float64
 
     def cost(width: int) -> float:
         if width == 1:
@@ -92,17 +112,21 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
         batches = mean + math.sqrt(2 * mean * math.log(width))  # about the most examples that draw one place
         return batches * (call + factored + width * place) + expected * _EXACT_PRODUCT * product
 
-    room = MAX_VALUES if device.type == "cpu" else _room_on(device, model)
-    widest = max(1, min(_MAX_WIDTH, _PLACES_PER_EXAMPLE * expected, room // held))
+    if device.type == "cpu":
+        fitting = MAX_VALUES // (work.values + of_factors)
+    else:  # Clipping makes two copies of one gradient at a time, and three if that is not in float32.
+        largest = max((each.numel() for each in gradients if isinstance(each, torch.Tensor)), default=0)
+        fitting = _room_on(device, model) // (work.most_bytes + torch.float32.itemsize * (3 * largest + of_factors))
+    widest = max(1, min(_MAX_WIDTH, _PLACES_PER_EXAMPLE * expected, fitting))
     return min(range(1, widest + 1), key=cost)
 
 
 def _room_on(device: torch.device, model: IsolatedModel) -> int:
-    """Return how many values a batch may compute. The free memory would depend on earlier examples."""
+    """Return how many bytes a batch may hold. The free memory would depend on earlier examples."""
     properties = getattr(getattr(torch, device.type, None), "get_device_properties", None)
     total = _UNKNOWN_MEMORY if properties is None else properties(device).total_memory
     taken = model.bytes_on(device) + _BYTES_OF_TRAINED * sum(each.numel() for each in model.parameters)
-    return int(_MEMORY_SHARE * (total - taken)) // torch.float32.itemsize
+    return int(_MEMORY_SHARE * (total - taken))
 
 
 def takes_other_lengths(model: IsolatedModel, blank: Example) -> bool:
