@@ -51,7 +51,7 @@ class Outcome:
         if "own-statistics" in self.row and "--own-statistics" not in options:
             options = (*options, "--averaged-statistics")
         ended = self.job.p2pfl("export", name, path, *options)
-        if "held-out gap went from" in ended.error:  # That made-up metric can end worse than it began.
+        if "the result has gap" in ended.error:  # That made-up metric can end worse than it began.
             ended = self.job.p2pfl("export", name, path, *options, "--unfinished")
         assert ended.code == 0, ended.error
         return path
