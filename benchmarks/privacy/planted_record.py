@@ -59,6 +59,7 @@ def share_right(multiplier: float, trainings: int) -> float:
         private = dataset_gradients(model, dataset, loss, noise=noise, batch_size=ROWS)
         for _ in range(trainings):
             torch.manual_seed(0)
+            private.reseed()
             clips = 0.0
             for _ in range(STEPS):
                 private.step()

@@ -1,11 +1,11 @@
 """Draws a step's noise on the CPU's cores while the device computes the gradients. The noise depends on no example.
 
-Invariant: no noise serves twice. Each piece has a stream of its own from a new secret seed, and a step's noise is
-reachable only within that step, so it is lost if the step fails or the process ends.
+Invariant: no noise serves twice. Each piece has a secret stream of its own, which only moves forward and is never
+stored. A step's noise is reachable only within that step, so it is lost if the step fails or the process ends.
 """
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -21,15 +21,20 @@ _MAX_THREADS = 16
 """A guess at how many gain beside Python's interpreter lock."""
 
 
+def streams_for(size: int, new_stream: Callable[[], Gaussian]) -> list[Gaussian]:
+    """Return a new stream for each piece of so many values."""
+    return [new_stream() for _ in range(0, size, PIECE)]
+
+
 @contextmanager
-def drawing(new_stream: Callable[[], Gaussian], size: int, device: torch.device) -> Iterator[Callable[[], Tensor]]:
+def drawing(streams: Sequence[Gaussian], size: int, device: torch.device) -> Iterator[Callable[[], Tensor]]:
     """Begin to draw, and yield a function that waits for the noise and sends it to the device, int32 [size].
 
     The values of a `Gaussian` fit that type, since they are below 32 deviations of at most 2^26.
     """
     is_pinned = has_streams(device) and size * torch.int32.itemsize <= MAX_PINNED
     noise = torch.empty(size, dtype=torch.int32, device="cpu", pin_memory=is_pinned)
-    pieces = [(new_stream(), piece.numpy()) for piece in noise.split(PIECE)]
+    pieces = [(stream, piece.numpy()) for stream, piece in zip(streams, noise.split(PIECE), strict=True)]
 
     def draw(number: int) -> None:
         stream, values = pieces[number]

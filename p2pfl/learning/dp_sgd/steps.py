@@ -35,7 +35,7 @@ from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION, add_noise, verify_roundin
 from p2pfl.learning.dp_sgd.private_layers import recurrent_on_cudnn, verify_layers
 from p2pfl.learning.dp_sgd.sampling_units import SamplingUnits
 from p2pfl.learning.dp_sgd.spectral_norms import one_power_iteration
-from p2pfl.learning.dp_sgd.step_noise import drawing
+from p2pfl.learning.dp_sgd.step_noise import drawing, streams_for
 from p2pfl.learning.dp_sgd.table_gradients import TableGradients
 from p2pfl.learning.steps.local_steps import Stepped
 from p2pfl.learning.steps.task_steps import TaskSteps
@@ -183,6 +183,7 @@ class PrivateGradients:
         self._model = model
         self._units = units
         self._unfrozen = _unfrozen(model)
+        self._streams: tuple[Coins, list[Gaussian]] | None = None
         self._unused_loss_test_seeds = list(_LOSS_TEST_SEEDS) if tests_loss else []
         self._noted_templates: set[str] = set()
         self._unreported_notes: list[str] = []
@@ -204,6 +205,10 @@ class PrivateGradients:
         """See `ExampleGradients.accepts_real_examples`."""
         return not isinstance(self.clipped, ExampleGradients) or self.clipped.accepts_real_examples()
 
+    def reseed(self) -> None:
+        """Let the next step take new secret seeds for sampling and noise."""
+        self._streams = None
+
     def step(self) -> None:
         """Set `.grad` of each trained parameter to a new noisy gradient.
 
@@ -213,19 +218,24 @@ class PrivateGradients:
         if _unfrozen(self._model) != self._unfrozen:
             raise RoundFailed("parameters were frozen, unfrozen or replaced after DP-SGD was set up; do that before")
         size = sum(parameter.numel() for parameter in self.parameters)
-        with drawing(partial(self.noise.gaussian, DEVIATION), size, self.clipped.device) as noise:
-            total = torch.as_tensor(self.clipped.sum(self._draw_rows()), device=self.clipped.device)
+        if self._streams is None:
+            self._streams = self._new_coins(), streams_for(size, partial(self.noise.gaussian, DEVIATION))
+        coins, gaussians = self._streams
+        with drawing(gaussians, size, self.clipped.device) as noise:
+            total = torch.as_tensor(self.clipped.sum(self._draw_rows(coins)), device=self.clipped.device)
             unit = add_noise(total, noise(), self.noise.terms)
         self._set_gradients(total, unit)
 
     def step_without_dp(self) -> None:
         """Make a script's `step` with neither clipping nor noise, for a trial's baseline, which has no peer."""
         plain = PlainSum(self.parameters)
-        cast("ExampleGradients", self.clipped).add_to(plain, self._draw_rows())
+        cast("ExampleGradients", self.clipped).add_to(plain, self._draw_rows(self._new_coins()))
         self._set_gradients(plain.total, 1.0)
 
-    def _draw_rows(self) -> torch.Tensor:
-        coins = Coins(self.noise.suite, self.noise.entropy(SEED_BYTES), self.rate)
+    def _new_coins(self) -> Coins:
+        return Coins(self.noise.suite, self.noise.entropy(SEED_BYTES), self.rate)
+
+    def _draw_rows(self, coins: Coins) -> torch.Tensor:
         return self._units.rows(coins.take(len(self._units)))
 
     def _set_gradients(self, total: torch.Tensor, unit: float) -> None:
@@ -351,6 +361,7 @@ class PrivateSteps(TaskSteps):
 
     def _run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
         """Return nan as the loss. `steer` sees only noisy gradients, and the models that came of them."""
+        self.private.reseed()
         self.model.train()
         steps = 0
         while goes_on(steps):

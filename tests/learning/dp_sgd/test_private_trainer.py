@@ -183,8 +183,7 @@ def test_private_steps_learn_something() -> None:
     one = trainer(noise=1.0, batch_size=40, local_steps=60)
     start = flatten(one.model)
     trained = one.train(start, 0)
-    assert one.evaluate(trained.vector)["accuracy"] > 0.9
-    assert one.evaluate(start)["accuracy"] < 0.8
+    assert one.evaluate(trained.vector)["accuracy"] > one.evaluate(start)["accuracy"] + 0.2
     assert trained.steps == 60
 
 

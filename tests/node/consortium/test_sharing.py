@@ -17,7 +17,7 @@ from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.store import exclusive
 from p2pfl.script.launch.job_run import seed_variable
 from p2pfl.script.links.job_peer import JobPeer
-from p2pfl.script.links.peer_link import PeerLink
+from p2pfl.script.links.waiting import Waiting
 from p2pfl.studies import Describe
 from p2pfl.web.language import reword
 from tests.living import BANKS, make_consortium
@@ -220,8 +220,8 @@ def test_statistics_on_a_graph_name_a_member_that_is_reached_only_through_others
     ring = {"topology": "ring", "masks": "off"}
 
     def told_while_summing():
-        link = PeerLink(JobPeer(banks.folders["bank-a"], job.id))
-        link._tell_if_waiting(Mock(is_silent_for=Mock(side_effect=[True, True, False])), "sum")
+        channel = Mock(is_silent_for=Mock(side_effect=[True, True, False]))
+        Waiting(JobPeer(banks.folders["bank-a"], job.id)).tell_until_message(channel, run, "sum", is_for_sum=True)
         return capsys.readouterr().err
 
     with exclusive(bank.file.folder, "held", SERVE_LOCK):
