@@ -93,16 +93,9 @@ def test_a_metric_that_the_job_does_not_list_stays_local(monkeypatch, capsys):
     assert "over all members: loss (mean) 1.000\n" in capsys.readouterr().err
 
 
-def test_the_count_of_a_callback_is_only_a_weight():
+def test_the_count_of_a_callback_is_a_weight_and_serves_the_verdict():
     answer, _ = evaluated(MODEL, plain_metrics({"val_loss": 3, "examples": CountedExamples(2)}))
-    assert (answer.metrics, answer.values) == ({"loss": 3}, {"loss": 6, "examples": 2})
-
-
-def test_a_baseline_gets_the_count_of_a_callback_for_its_verdict(monkeypatch, tmp_path):
-    monkeypatch.setenv("P2PFL_ALONE", str(tmp_path))
-    monkeypatch.setenv("P2PFL_OUTPUT", str(tmp_path))
-    answer, _ = evaluated(MODEL, plain_metrics({"val_loss": 3, "examples": CountedExamples(2)}))
-    assert answer.metrics == {"loss": 3, "examples": 2}
+    assert (answer.metrics, answer.values) == ({"loss": 3, "examples": 2}, {"loss": 6, "examples": 2})
 
 
 def test_a_job_with_metrics_needs_evaluate():
