@@ -206,7 +206,7 @@ class EndCheck:
             self._note_local()
 
     def end_round(self) -> None:
-        self._loaded()  # An EMA's update may have replaced its tensors.
+        self._find_tensors()  # An EMA's update may have replaced its tensors.
         self._note_local()
         self._round = None
 
@@ -367,10 +367,13 @@ class EndCheck:
                 self._metrics.pop(oldest, None)
 
     def _loaded(self) -> Excerpts:
+        self._find_tensors()
+        return self._excerpts()
+
+    def _find_tensors(self) -> None:
         # Keep torch's tensors: under FSDP, a `state_dict` amid a round at one rank could make the next step hang.
         if self._weights is not None and is_torch_model(self._weights.model):
             self._tensors = self._arrays()
-        return self._excerpts()
 
     def _arrays(self) -> list[Any]:
         arrays = {} if self._weights is None else arrays_of(self._weights.model)
