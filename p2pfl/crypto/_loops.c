@@ -1,6 +1,6 @@
 /* The inner loops over words of 32, 16 or 8 bits. `loops.py` says what each computes, and why they are in C.
  *
- * Only arithmetic belongs here: no cipher, no parsing, no allocation, and no address that depends on a value.
+ * Only arithmetic belongs here: no cipher, no parsing and no allocation. Only in `draw` an address depends on a value.
  * Keystreams come from libgcrypt, which is called for pieces so small that they never leave the first-level cache.
  * Each function checks the lengths of all its buffers before it touches one.
  */
@@ -34,6 +34,7 @@
 #endif
 
 /* Buffers may begin at any address. */
+typedef uint64_t Long __attribute__((aligned(1)));
 typedef uint32_t Word __attribute__((aligned(1)));
 typedef uint16_t Half __attribute__((aligned(1)));
 typedef float Value __attribute__((aligned(1)));
@@ -424,6 +425,41 @@ static PyObject *decode(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return fits ? PyFloat_FromDouble(distance) : refuse();
 }
 
+LOOP int draw_loop(Long *restrict out, const Long *higher, const Half *columns, const Long *uniform, const Long *high,
+                   const Half *alias, Py_ssize_t count, Py_ssize_t last, uint64_t base, uint64_t tail) {
+    int has_tie = 0;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        uint64_t column = columns[i] & last, threshold = high[column], other = alias[column];
+        uint64_t is_below = -(uint64_t)(uniform[i] < threshold); /* A branch would be mispredicted half of the time. */
+        out[i] = higher[i] * base + (other ^ ((column ^ other) & is_below)) - tail;
+        has_tie |= uniform[i] == threshold;
+    }
+    return has_tie;
+}
+
+static PyObject *draw(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer out, higher, columns, uniform, high, alias;
+    int base, tail, has_tie = 0;
+    if (!PyArg_ParseTuple(arguments, "w*y*y*y*y*y*ii", &out, &higher, &columns, &uniform, &high, &alias, &base, &tail))
+        return NULL;
+    Py_ssize_t count = out.len / 8, size = high.len / 8;
+    int fits = higher.len == 8 * count && columns.len == 2 * count && uniform.len == 8 * count && size > 0 &&
+               alias.len == 2 * size;
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        has_tie = draw_loop(out.buf, higher.buf, columns.buf, uniform.buf, high.buf, alias.buf, count, size - 1, base,
+                            tail);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&higher);
+    PyBuffer_Release(&columns);
+    PyBuffer_Release(&uniform);
+    PyBuffer_Release(&high);
+    PyBuffer_Release(&alias);
+    return fits ? PyBool_FromLong(!has_tie) : refuse();
+}
+
 static PyMethodDef functions[] = {
     {"read_ahead", read_ahead, METH_VARARGS, NULL},
     {"magnitude", magnitude, METH_VARARGS, NULL},
@@ -435,6 +471,7 @@ static PyMethodDef functions[] = {
     {"mask", mask, METH_VARARGS, NULL},
     {"multiply", multiply, METH_VARARGS, NULL},
     {"decode", decode, METH_VARARGS, NULL},
+    {"draw", draw, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

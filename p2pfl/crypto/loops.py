@@ -1,4 +1,4 @@
-"""The optional compiled inner loops of secure aggregation, `_loops.c`.
+"""The optional compiled inner loops of secure aggregation and of noise, `_loops.c`.
 
 They pass over memory once, where numpy does so for each operation and has no fast product of integer matrices. If they
 were not built, each caller computes the same result with numpy.
@@ -121,6 +121,24 @@ class Loops(Protocol):
         Returns:
             The squared L2 norm of (own - decoded) * units. Without these loops, `decode_into` in `masking/ring.py` sums
             it with numpy in another order, so the last bits can differ.
+        """
+
+    def draw(
+        self,
+        out: Array,
+        higher: Array,
+        columns: Array,
+        uniform: Array,
+        high: Array,
+        alias: Array,
+        base: int,
+        tail: int,
+        /,
+    ) -> bool:
+        """Write `higher` * `base` plus a digit of noise, int64 [count]; see `Gaussian._draw`.
+
+        Returns:
+            False if a number in `uniform` equals its threshold. Then `out` is of no use.
         """
 
 

@@ -15,6 +15,7 @@ import pytest
 
 from p2pfl.crypto import loops
 from p2pfl.crypto.masking.checksums import checksums, words_of
+from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector, add_chunks, unmask
 from p2pfl.crypto.masking.masks import Mask
@@ -162,6 +163,12 @@ def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> Non
 
 
 @needs_loops
+@pytest.mark.parametrize("deviation", [1.0, 23.7, 2.0**24])
+def test_noise_is_equal(deviation: float) -> None:
+    np.testing.assert_array_equal(*both(lambda: Gaussian(suite("aes"), bytes(32), bytes(32), deviation).take(70_001)))
+
+
+@needs_loops
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -183,12 +190,22 @@ def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> Non
         ("decode", (bytes(64), bytes(64), -1, 1.0)),
         ("decode", (bytes(64), bytes(64), 1, 1.0, b"")),
         ("decode", (bytes(64), bytes(64), 1, 1.0, None, bytes(60))),
+        *(
+            ("draw", (*map(bytes, lengths), 128, 1))
+            for lengths in [
+                (56, 16, 64, 8, 2),
+                (64, 14, 64, 8, 2),
+                (64, 16, 56, 8, 2),
+                (64, 16, 64, 0, 0),
+                (64, 16, 64, 16, 2),
+            ]
+        ),
     ],
 )
 @pytest.mark.parametrize("size", [4, 3, 0, -4])
 def test_arguments_that_do_not_fit_are_refused(name: str, arguments: tuple[object, ...], size: int) -> None:
     out = bytearray(range(64))
     with pytest.raises(ValueError, match="do not fit"):
-        getattr(loops.compiled(), name)(*(() if name in ("add", "distance") else (size,)), out, *arguments)
+        getattr(loops.compiled(), name)(*(() if name in ("add", "distance", "draw") else (size,)), out, *arguments)
     assert out == bytes(range(64))
     out.clear()  # fails if the buffer was not released

@@ -42,6 +42,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import InvalidConfig, LocalError
+from p2pfl.crypto.loops import compiled
 from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import BLOCK_BYTES, Suite
 
@@ -195,21 +196,28 @@ class Gaussian:
         """Return the next values, int64 [count]."""
         values: Integers = np.empty(count, np.int64)
         for begin in range(0, count, _BLOCK):
-            part = values[begin : begin + _BLOCK]
-            part[:] = 0
+            part = np.zeros(min(_BLOCK, count - begin), np.int64)
             for table in reversed(self._tables):
-                part *= _BASE
-                part += self._draw(table, part.size)
+                part = self._draw(table, part)
+            values[begin : begin + _BLOCK] = part
         return values
 
-    def _draw(self, table: _Table, count: int) -> NDArray[Any]:
-        """Return values from one table: a random column's own value if a random number is below its threshold.
+    def _draw(self, table: _Table, higher: Integers) -> Integers:
+        """Return `_BASE` times the higher digits, plus a digit from this table.
 
-        Otherwise it is the value of the column's alias.
+        That is a random column's own value if a random number is below its threshold, and otherwise its alias's.
         """
-        columns = self._bytes(2 * count).view("<u2") & np.uint16(len(table.alias) - 1)
+        columns = self._bytes(2 * higher.size).view("<u2")
+        uniform = self._bytes(8 * higher.size).view("<u8")
+        values = np.empty_like(higher)
+        # numpy takes the interpreter lock so often that threads which draw noise would slow down the training.
+        loops = compiled()
+        if loops is not None and loops.draw(
+            values, higher, columns, uniform, table.high, table.alias, _BASE, table.tail
+        ):
+            return values
+        columns &= np.uint16(len(table.alias) - 1)
         indices = columns.astype(np.intp)
-        uniform = self._bytes(8 * count).view("<u8")
         threshold = table.high.take(indices)
         is_below = uniform < threshold
         for place in np.flatnonzero(uniform == threshold):  # A tie in the first 64 bits: the rest decides.
@@ -217,8 +225,9 @@ class Gaussian:
             is_below[place] = self._bytes(_REST).tobytes() < table.low[column * _REST : (column + 1) * _REST]
         aliases = table.alias.take(indices)
         # `np.where` would branch on each random decision, which takes several times as long.
-        samples: NDArray[Any] = (aliases ^ ((columns ^ aliases) * is_below)).astype(np.int32) - table.tail
-        return samples
+        np.multiply(higher, _BASE, out=values)
+        values += (aliases ^ ((columns ^ aliases) * is_below)).astype(np.int32) - table.tail
+        return values
 
     def _bytes(self, count: int) -> NDArray[np.uint8]:
         """Return the next bytes of the stream, uint8 [count], and skip to the next cipher block."""
