@@ -224,7 +224,8 @@ def _sent(pairs: Sequence[tuple[Tensor, Tensor]]) -> Iterator[tuple[int, Tensor,
     for batch in _alike_batches([target for _, target, _ in pieces], _JOINED):
         places, targets, sources = zip(*(pieces[each] for each in batch), strict=True)
         device, dtype, sizes = targets[0].device, targets[0].dtype, [target.numel() for target in targets]
-        staged = torch.empty(sum(sizes), dtype=dtype, device="cpu", pin_memory=has_streams(device))
+        shape = (sum(sizes),)
+        staged = _pinned(shape, dtype) if has_streams(device) else torch.empty(shape, dtype=dtype, device="cpu")
         for room, source in zip(staged.split(sizes), sources, strict=True):
             room.view(source.shape).copy_(source)
         there = staged.to(device, non_blocking=has_streams(device))  # `staged` may be freed at once: rule 4
@@ -282,4 +283,8 @@ def _pinned_size(tensor: Tensor) -> int:
 
 
 def _pinned(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-    return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
+    """Return pinned memory, or ordinary memory if the system refuses to pin more. Copies are then only slower."""
+    try:
+        return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
+    except RuntimeError:
+        return torch.empty(shape, dtype=dtype, device="cpu")

@@ -16,6 +16,7 @@ import struct
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -115,28 +116,37 @@ class Later:
 class Encoding:
     """`encode` that does not wait for copies from a GPU. The values may change as soon as it is made.
 
-    `constants` are tensors among them that never change. Without a GPU, no copy of these is kept.
+    `constants` are tensors among them that never change. The parts have these themselves, and no copies.
     """
 
     def __init__(self, values: dict[str, object], what: str, constants: Sequence[Tensor] = ()) -> None:
         tensors: list[Tensor] = []
         self._head = _packed(values, tensors, what)
         self._lock = threading.Lock()
-        device = next((tensor.device for tensor in tensors if has_streams(tensor.device)), None)
+        shared = set(constants)
+        self._constants = [each if each in shared else None for each in tensors]
+        changing = [each for each in tensors if each not in shared]
+        device = next((tensor.device for tensor in changing if has_streams(tensor.device)), None)
         # The tensors' bytes; or until `finish`, a function that waits for the copies from the GPU.
         self._content: list[bytes | memoryview] | Callable[[], list[Tensor]]
-        if device is not None:
-            self._content = fetch(tensors, device)
-        elif shared := set(constants):
-            self._content = _contents([each if each in shared else each.detach().clone() for each in tensors])
-        else:
-            self._content = [b"".join(_contents(tensors))]
+        self._content = self._with_constants(changing) if device is None else fetch(changing, device)
+
+    def _with_constants(self, changing: list[Tensor]) -> list[bytes | memoryview]:
+        """Return the bytes of all tensors. Those that lie between two constants are copied into one part."""
+        contents = iter(_contents(changing))
+        parts: list[bytes | memoryview] = []
+        for is_changing, run in groupby(self._constants, lambda each: each is None):
+            if is_changing:
+                parts.append(b"".join(next(contents) for _ in run))
+            else:
+                parts += _contents([each for each in run if each is not None])
+        return parts
 
     def finish(self) -> list[bytes | memoryview]:
         """Wait for the copies, free their memory, and return the parts of the bytes. Any thread may call this."""
         with self._lock:
             if not isinstance(self._content, list):
-                self._content = [b"".join(_contents(self._content()))]
+                self._content = self._with_constants(self._content())
             head = json.dumps(self._head, default=lambda later: later.text()).encode()
             return [*_parts(head, []), *self._content]
 

@@ -51,7 +51,16 @@ def _middles(array: Any) -> Iterator[Any]:
     if not shard.is_contiguous():  # torch.save keeps the order in memory, as with `channels_last`.
         orders.append(shard.permute(sorted(range(shard.ndim), key=shard.stride, reverse=True)))
     for order in orders:
-        yield order.reshape(-1)[_middle(shard.numel())]
+        yield _flat_part(order, _middle(shard.numel()))
+
+
+def _flat_part(tensor: Any, part: slice) -> Any:
+    """Return `tensor.reshape(-1)[part]`, but copy only the rows that it lies in. A GPU may lack the room for all."""
+    if tensor.is_contiguous():
+        return tensor.view(-1)[part]
+    width = tensor.numel() // len(tensor)
+    first, start = divmod(part.start, width)
+    return tensor[first : math.ceil(part.stop / width)].reshape(-1)[start : start + part.stop - part.start]
 
 
 def _middle(size: int) -> slice:

@@ -89,6 +89,27 @@ def test_a_lazy_encoding_fetches_nothing_until_it_is_read_and_then_in_batches(de
     assert sum(map(len, parts)) == len(content)
 
 
+def test_a_state_on_a_device_has_its_constants_without_a_copy(device):
+    start = torch.arange(5.0)
+    with device:
+        state = {"before": torch.ones(3).to(DEVICE), "start": start, "after": torch.ones(2).to(DEVICE)}
+        parts = tensor_codec.Encoding(state, "the state", [start]).finish()
+        assert b"".join(parts) == tensor_codec.encode(state, "the state")
+    assert np.shares_memory(np.frombuffer(parts[-2], np.uint8), start.numpy())
+
+
+def test_ordinary_memory_stands_in_if_the_system_pins_no_more(monkeypatch):
+    def refusing(*shape, pin_memory=False, **options):
+        if pin_memory:
+            raise RuntimeError("CUDA error: out of memory")
+        return empty(*shape, **options)
+
+    empty = torch.empty
+    monkeypatch.setattr(torch, "empty", refusing)
+    staged = copies._pinned((2, 3), torch.bfloat16)
+    assert (staged.shape, staged.dtype, staged.is_cpu) == ((2, 3), torch.bfloat16, True)
+
+
 @pytest.mark.parametrize("size", [0, 1, 16, 17, 32, 100])
 def test_two_pieces_of_a_vector_are_under_way_at_a_time(device, size):
     vector = np.arange(size, dtype=np.float32)
