@@ -49,14 +49,21 @@ def parts_for(size: int) -> int:
     return 1 if pool is None else max(1, min(pool.cores, size // MIN_PART))
 
 
+def map_all[Item, Result](work: Callable[[Item], Result], items: Sequence[Item], most: int) -> list[Result]:
+    """Return what `work` makes of each item, in order. So many may run at a time."""
+    if most == 1:
+        return [work(item) for item in items]
+    results: dict[int, Result] = {}
+
+    def task_for(place: int) -> Task:
+        return lambda: results.update({place: work(items[place])})
+
+    run_all([task_for(place) for place in range(len(items))], most)
+    return [results[place] for place in range(len(items))]
+
+
 def over_parts[Result](work: Callable[[slice], Result], length: int, parts: int) -> list[Result]:
     """Divide `range(length)` into so many parts, and return what `work` makes of each, in order."""
     if parts == 1:
         return [work(slice(0, length))]
-    results: dict[int, Result] = {}
-
-    def task_for(part: int) -> Task:
-        return lambda: results.update({part: work(slice(part * length // parts, (part + 1) * length // parts))})
-
-    run_all([task_for(part) for part in range(parts)])
-    return [results[part] for part in range(parts)]
+    return map_all(work, [slice(part * length // parts, (part + 1) * length // parts) for part in range(parts)], parts)

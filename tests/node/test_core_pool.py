@@ -11,10 +11,12 @@ import torch
 from p2pfl.core import cores
 from p2pfl.core.arrays import copy_all
 from p2pfl.crypto.loops import magnitude
+from p2pfl.crypto.masking import ring
+from p2pfl.crypto.masking.half_words import HalfWords
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.masks import leftover_masks, own_masks
-from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk, sum_chunk
@@ -79,6 +81,38 @@ def test_masks_hashes_and_sums_keep_their_bits(monkeypatch, bits):
         assert masked_and_summed(bits) == expected
     scans_masks_and_hashes, sum_and_unmasking = 2 * 3, 2
     assert widths.count(CORES) == scans_masks_and_hashes + sum_and_unmasking
+
+
+def test_decoding_keeps_its_bits(monkeypatch):
+    def decoded():
+        out = np.empty_like(VALUES)
+        total = bytes(HEADER_BYTES) + (1e6 * VALUES).astype("<i4").tobytes()
+        return ring.decode_into(ring.Ring(32, 3, 8.0), total, 3, 3.0, out, VALUES, VALUES), out.tobytes()
+
+    _, in_one_part = decoded()
+    monkeypatch.setattr(ring, "_PART", 1 << 14)
+    distance, _ = decoded()
+    with spread(monkeypatch) as widths:
+        assert decoded() == (distance, in_one_part)
+    assert widths == [CORES]
+
+
+def in_halves():
+    halves = HalfWords(len(VALUES), ((3, 70_004), (70_004, 90_000)), 8.0)
+    model = VALUES + np.float32(0.01) * VALUES[::-1]
+    ranges = halves.ranges_after(model, VALUES, WEIGHT_ONE, 1)
+    words = halves.encode(model, VALUES, ranges, WEIGHT_ONE, 2, seed=b"seed")
+    out = np.empty_like(VALUES)
+    terms = {"members": 2, "contributors": 1, "total_weight": WEIGHT_ONE}
+    distance = halves.decode_into(out, words, 0, VALUES, ranges, own=model, **terms)
+    return ranges, halves.suits(model, VALUES, ranges, WEIGHT_ONE, 2), words.tobytes(), out.tobytes(), distance
+
+
+def test_a_sum_in_16_bits_keeps_its_bits(monkeypatch):
+    expected = in_halves()
+    with spread(monkeypatch) as widths:
+        assert in_halves() == expected
+    assert widths == [CORES] * len(("ranges", "encoding", "decoding", "whether it suits"))
 
 
 def test_a_scan_finds_nan_in_any_part(monkeypatch):

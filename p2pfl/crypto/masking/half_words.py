@@ -9,7 +9,8 @@ Nothing is clipped: a member whose change does not suit the ranges asks for a su
 Vectors are float32 [parameters], and weights are in units of 1 / WEIGHT_ONE.
 """
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from p2pfl.core.cores import map_all, parts_for
 from p2pfl.core.errors import LocalError
 from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.masking.ring import Floats, Ring, decode_words, verify_words
@@ -30,6 +32,8 @@ MAX_ERROR = 0.3
 """The largest expected L2 norm of a matrix's rounding error, as a share of its change. A guess."""
 _BLOCK = 1 << 15
 """Words that are processed at a time, so that temporary arrays stay in a core's cache."""
+_CORES = 4
+"""Each step on a block takes the interpreter lock, so further threads would mostly wait for it. A guess."""
 _LOW_SIGN = np.uint32(1 << 15)
 
 
@@ -118,34 +122,44 @@ class HalfWords:
     def ranges_after(self, average: Floats, base: Floats, total_weight: int, contributors: int) -> Ranges:
         """Return the ranges for changes from `average`, which has replaced `base`. All machines get the same bits."""
         peaks = np.zeros(len(self.matrices))
-        for values, _, matrix in self._blocks(0, self.words):
-            if matrix is not None:
-                peaks[matrix] = max(peaks[matrix], float(magnitude(average[values] - base[values])))
+        blocks = [block for block in self._blocks(0, self.words) if block.matrix is not None]
+        of_blocks = _of_each(lambda block: float(magnitude(_summed_values(block, average, base))), blocks)
+        for block, peak in zip(blocks, of_blocks, strict=True):
+            peaks[block.matrix] = max(peaks[block.matrix], peak)
         # Without the upper limit, a liar could widen a range in each round, and send more than whole models allow.
         limits = np.clip(ROOM * total_weight / WEIGHT_ONE * peaks, FLOOR * self.clip, self.clip)
         return Ranges(total_weight // contributors, tuple(limits.tolist()))
 
-    @np.errstate(over="ignore", invalid="ignore")
     def suits(self, model: Floats, base: Floats, ranges: Ranges, weight: int, members: int) -> bool:
         """Return whether a sum of up to so many members clips nothing of a model, and adds little error to its change.
 
         Without the second test, a round would be lost when the learning rate falls, and a liar could widen a range
         until errors drown honest changes. It takes the mean weight: a light member's error counts as little as it.
         """
-        fits = True
-        squared_change = np.zeros(len(self.matrices))
-        squared_error = np.zeros(len(self.matrices))
-        for block in self._blocks(0, self.words):
+
+        @np.errstate(over="ignore", invalid="ignore")
+        def measure(block: _Block) -> tuple[bool, float, float]:
+            """Return whether it fits, its squared change, and the variance of its rounding."""
             ring = self._ring(block, ranges, members)
             values = _summed_values(block, model, base)
             # Go on after a failure. Otherwise the time of the advert would tell the others where the value is.
-            fits &= float(magnitude(values)) * weight / WEIGHT_ONE <= ring.clip  # NaN fails, too.
-            if block.matrix is not None and ring.clip > FLOOR * self.clip:
-                values *= ring.factor(ranges.mean_weight)
-                squared_change[block.matrix] += np.einsum("i,i", values, values)
-                fraction = np.abs(values - np.rint(values))
-                squared_error[block.matrix] += np.einsum("i,i", fraction, 1 - fraction)  # the rounding's variance
-        return fits and bool((squared_error <= MAX_ERROR**2 * squared_change).all())
+            fits = float(magnitude(values)) * weight / WEIGHT_ONE <= ring.clip  # NaN fails, too.
+            if block.matrix is None or not ring.clip > FLOOR * self.clip:
+                return fits, 0.0, 0.0
+            values *= ring.factor(ranges.mean_weight)
+            fraction = np.abs(values - np.rint(values))
+            return fits, float(np.einsum("i,i", values, values)), float(np.einsum("i,i", fraction, 1 - fraction))
+
+        all_fit = True
+        squared_change = np.zeros(len(self.matrices))
+        squared_error = np.zeros(len(self.matrices))
+        blocks = list(self._blocks(0, self.words))
+        for block, (fits, change, error) in zip(blocks, _of_each(measure, blocks), strict=True):
+            all_fit &= fits
+            if block.matrix is not None:
+                squared_change[block.matrix] += change
+                squared_error[block.matrix] += error
+        return all_fit and bool((squared_error <= MAX_ERROR**2 * squared_change).all())
 
     def encode(
         self, model: Floats, base: Floats, ranges: Ranges, weight: int, members: int, *, seed: bytes
@@ -159,8 +173,8 @@ class HalfWords:
             LocalError: a value would be clipped, which `suits` rules out.
         """
         words = np.empty(self.words, np.int32)
-        stream = blake3(seed, derive_key_context="p2pfl 1 stochastic rounding")
-        for block in self._blocks(0, self.words):
+
+        def write(block: _Block) -> None:
             ring = self._ring(block, ranges, members)
             values = _summed_values(block, model, base)
             if ring.count_clipped(values, weight):
@@ -169,9 +183,12 @@ class HalfWords:
             if block.matrix is None:
                 words[block.words] = np.rint(steps)
             else:
+                stream = blake3(seed, derive_key_context="p2pfl 1 stochastic rounding")
                 coins = stream.digest(2 * len(steps), seek=2 * block.values.start)
                 # A value at the edge of its range may round beyond it, and would overflow into the other half.
                 words[block.words] = _paired(_rounded_at_random(steps, coins).clip(-ring.largest, ring.largest))
+
+        _of_each(write, list(self._blocks(0, self.words)))
         return words
 
     def decode_into(
@@ -196,9 +213,9 @@ class HalfWords:
         if not cuts_off:
             for block in blocks:
                 verify_words(self._ring(block, ranges, members), _sums_of(block, total), contributors)
-        distance = 0.0
-        for block in blocks:
-            distance += decode_words(
+
+        def decode(block: _Block) -> float:
+            return decode_words(
                 self._ring(block, ranges, members),
                 _sums_of(block, total),
                 contributors,
@@ -207,7 +224,13 @@ class HalfWords:
                 own=None if own is None else _summed_values(block, own, base),
                 base=None if block.matrix is None else base[block.values],
             )
-        return distance
+
+        return math.fsum(_of_each(decode, blocks))
+
+
+def _of_each[Result](work: Callable[[_Block], Result], blocks: Sequence[_Block]) -> list[Result]:
+    size = 4 * sum(block.words.stop - block.words.start for block in blocks)
+    return map_all(work, blocks, min(_CORES, parts_for(size)))
 
 
 def _summed_values(block: _Block, model: Floats, base: Floats) -> Floats:

@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.arrays import extremes
+from p2pfl.core.cores import map_all, parts_for
 from p2pfl.core.errors import InvalidConfig, LocalError, RemoteError, RoundFailed
 from p2pfl.crypto.loops import compiled, magnitude
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
@@ -40,6 +41,8 @@ _MAX_CLIP = 2.0**64
 _BLOCK = 1 << 15
 """Values that are processed at a time, so that temporary arrays stay in a core's cache. Measured: half as many are a
 tenth slower, and twice as many no faster."""
+_PART = 1 << 19
+"""Values that one thread decodes at a time. It does not depend on the cores, since it decides how a distance rounds."""
 
 Floats = NDArray[np.float32]
 
@@ -247,7 +250,13 @@ def decode_into(
     words = np.frombuffer(total, ring.signed, offset=HEADER_BYTES)
     if not cuts_off:
         verify_words(ring, words, contributors)
-    return decode_words(ring, words, contributors, divisor, out, own, base, units)
+
+    def decode(begin: int) -> float:
+        part = slice(begin, begin + _PART)
+        others = (None if each is None else each[part] for each in (own, base, units))
+        return decode_words(ring, words[part], contributors, divisor, out[part], *others)
+
+    return math.fsum(map_all(decode, range(0, words.size, _PART), parts_for(out.nbytes)))
 
 
 def _largest_sum(ring: Ring, contributors: int) -> int:
