@@ -8,9 +8,8 @@ A copy of 100 MB takes about 25 ms on the Xeon of docs/benchmarks.md. There, a t
 and 1.06 of memory, and a dict of numpy's arrays 2.6 and 1.03.
 
 There are no figures for JAX and Keras. Each average becomes new arrays there, which exist beside the old ones for a
-moment. What a script gives as `keep` is not counted, and passes through the socket. Where Python lacks
-`os.memfd_create`, as on a Mac and in conda's Python, the shared memory is a temporary file without a name. The system
-may write that to the disk of `TMPDIR`.
+moment. What a script gives as `keep` is not counted, and passes through the socket. On a Mac, the shared memory is a
+temporary file without a name. The system may write that to the disk of `TMPDIR`.
 """
 
 import argparse

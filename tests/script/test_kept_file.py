@@ -1,11 +1,16 @@
 """Large states of `keep`, from a script's socket into the checkpoints and back."""
 
 import errno
+import mmap
 import os
 import socket
+import sys
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from io import FileIO
+from itertools import pairwise
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -52,6 +57,22 @@ def test_a_large_state_is_never_in_memory_and_leaves_no_file_without_a_checkpoin
     del kept
     peer.close()
     assert not stored(tmp_path)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have no memory without a file")
+def test_the_shared_model_is_on_no_disk(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's Python
+    with FileIO(channel._new_memory(1)) as memory:
+        assert Path(f"/proc/self/fd/{memory.fileno()}").readlink().name.startswith("memfd:")
+        assert not os.get_inheritable(memory.fileno())
+
+
+@pytest.mark.parametrize("cuts", [(), (mmap.PAGESIZE,), (1,), (mmap.PAGESIZE + 1, 2 * mmap.PAGESIZE)])
+def test_a_state_is_written_whole_wherever_its_pieces_begin(tmp_path, cuts):
+    state = mmap.mmap(-1, 3 * mmap.PAGESIZE + 5)
+    state.write(np.random.default_rng(0).bytes(len(state)))
+    pieces = (memoryview(state)[start:end] for start, end in pairwise((0, *cuts, None)))
+    assert KeptFile.receive(tmp_path, pieces).content() == state[:]
 
 
 def test_a_script_that_freezes_amid_its_state_counts_as_gone(tmp_path, monkeypatch):
@@ -104,7 +125,7 @@ def test_a_lost_script_and_a_full_disk_are_told_apart_and_leave_no_file(tmp_path
 
     with pytest.raises(ConnectionError):
         KeptFile.receive(tmp_path, cut())
-    monkeypatch.setattr(kept_file, "write_all", full)
+    monkeypatch.setattr(kept_file, "write_past_cache", full)
     with pytest.raises(StoreFailed, match="make room") as failure:
         KeptFile.receive(tmp_path, [b"a"])
     assert not isinstance(failure.value, OSError)
@@ -113,7 +134,7 @@ def test_a_lost_script_and_a_full_disk_are_told_apart_and_leave_no_file(tmp_path
 
 def test_the_descriptor_that_wrote_a_state_syncs_it(tmp_path, monkeypatch):
     used = []
-    monkeypatch.setattr(kept_file, "write_all", lambda descriptor, _: used.append(descriptor))
+    monkeypatch.setattr(kept_file, "write_past_cache", lambda descriptor, _: used.append(descriptor))
     monkeypatch.setattr(kept_file, "sync_file", used.append)
     kept = KeptFile.receive(tmp_path, [b"a"])
     with (tmp_path / "other").open("wb"):  # It would get the number of a closed descriptor.

@@ -136,10 +136,10 @@ def _bytes_of(vector: NDArray[np.float32]) -> memoryview:
     return np.ascontiguousarray(vector, "<f4").view(np.uint8).data
 
 
-def slices_of(content: bytes | memoryview) -> Iterator[memoryview]:
-    """Yield the bytes in pieces of `SLICE`."""
+def slices_of(content: bytes | memoryview, size: int = SLICE) -> Iterator[memoryview]:
+    """Yield the bytes in pieces of this size."""
     view = memoryview(content)
-    return (view[start : start + SLICE] for start in range(0, len(view), SLICE))
+    return (view[start : start + size] for start in range(0, len(view), size))
 
 
 def _with_hash(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:

@@ -52,7 +52,7 @@ from p2pfl.node.disk.checkpoint_file import (
     read_checkpoint,
     slices_of,
 )
-from p2pfl.node.disk.kept_file import SUFFIX, KeptFile
+from p2pfl.node.disk.kept_file import PIECE_BYTES, SUFFIX, KeptFile
 from p2pfl.node.disk.locks import try_lock
 from p2pfl.node.disk.state_file import Foreign, Owner, Unusable, checkpoint_path, checkpoint_paths, recovery_advice
 from p2pfl.node.disk.store import make_folder, remove_file, replace_durably, store_failed
@@ -183,7 +183,7 @@ class Checkpoints:
         That state's checkpoint then only names the file, and raises any error of this write.
         """
         if start.nbytes >= LARGE:
-            pieces = slices_of(start.data.cast("B"))
+            pieces = slices_of(start.data.cast("B"), PIECE_BYTES)
             self._ahead = start, in_background(lambda: KeptFile.receive(self._folder, pieces).synced())
 
     def persist(

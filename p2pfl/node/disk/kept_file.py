@@ -20,12 +20,13 @@ from blake3 import blake3
 
 from p2pfl.core.cores import POOL
 from p2pfl.node.disk.state_file import Unusable
-from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder, with_writeback, write_all
-from p2pfl.node.disk.tensor_file import PIECE_BYTES
+from p2pfl.node.disk.store import make_folder, store_failed, sync_file, sync_folder, with_writeback, write_past_cache
 
 SUFFIX = ".keep"
+PIECE_BYTES = 4 << 20
+"""So much is best written at a time. Each write waits for the disk, so smaller ones would leave it idle."""
 _HASHING_CORES = 4
-"""A guess at how many gain from sharing a piece of 1 MiB."""
+"""A guess at how many gain from sharing a piece."""
 
 
 def new_hash() -> blake3:
@@ -57,7 +58,7 @@ class KeptFile:
             for piece in with_writeback(descriptor, pieces):
                 digest.update(piece)
                 with _storing(path):
-                    write_all(descriptor, piece)
+                    write_past_cache(descriptor, piece)
         except BaseException:
             _discard(writer, path)
             raise

@@ -12,6 +12,7 @@ import ctypes
 import errno
 import fcntl
 import hashlib
+import mmap
 import os
 import shutil
 import threading
@@ -172,6 +173,24 @@ def write_all(descriptor: int, content: bytes | memoryview) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
+
+
+def write_past_cache(descriptor: int, content: bytes | memoryview) -> None:
+    """Do `write_all` for bytes that nobody will read soon. Filling the system's cache takes most of a write's CPU time.
+
+    That is avoided for whole pages of memory that go to whole pages of the file, if its file system allows it.
+    """
+    flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    rest = memoryview(content)
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
+        rest = rest[os.write(descriptor, rest[: len(rest) - len(rest) % mmap.PAGESIZE]) :]
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+    finally:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+    write_all(descriptor, rest)
 
 
 def with_writeback(descriptor: int, parts: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:

@@ -114,7 +114,7 @@ def test_a_full_disk_during_the_training_fails_the_checkpoint(tmp_path, monkeypa
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(kept_file, "write_all", full)
+    monkeypatch.setattr(kept_file, "write_past_cache", full)
     with closing(opened(tmp_path).checkpoints) as checkpoints:
         checkpoints.store_ahead(start := start_of(0))
         with pytest.raises(StoreFailed, match="make room"):

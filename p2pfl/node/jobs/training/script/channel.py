@@ -11,6 +11,7 @@ On the socket, a message is one byte, `_SIZES`, the JSON with the tensors' layou
 two shared memories has the tensors, and carries its descriptor if it is new.
 """
 
+import ctypes
 import errno
 import json
 import mmap
@@ -33,7 +34,7 @@ from p2pfl.core.arrays import copy_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.background import in_background
-from p2pfl.node.disk.kept_file import KeptFile
+from p2pfl.node.disk.kept_file import PIECE_BYTES, KeptFile
 from p2pfl.node.disk.run_files import SOCKET_FILE
 from p2pfl.node.disk.socket_paths import short_address
 
@@ -58,6 +59,7 @@ _MAX_SEND = 1 << 30
 _SIZES = struct.Struct("<QQ")
 """The number of bytes of a message's JSON, and of its `kept`."""
 _TIMEVAL = struct.Struct("ll")
+_MFD_CLOEXEC = 1  # Linux's memfd.h
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
 """With this flag, a write to a closed socket raises an error. Without it, SIGPIPE could kill the script."""
 
@@ -170,7 +172,7 @@ class Channel:
 
     def _pieces(self, size: int) -> Iterator[memoryview]:
         """Yield so many bytes in pieces. Each overwrites the last."""
-        buffer = memoryview(bytearray(KEPT_IN_MEMORY))
+        buffer = memoryview(mmap.mmap(-1, PIECE_BYTES, mmap.MAP_PRIVATE))  # It begins at a page.
         self._limit_silence(KEPT_SECONDS)
         for start in range(0, size, len(buffer)):
             piece = buffer[: size - start]
@@ -255,10 +257,11 @@ def _layout_of(tensors: Mapping[str, RawTensor]) -> tuple[Layout, int]:
 
 def _new_memory(size: int) -> int:
     """Return the descriptor of new memory of so many bytes. The caller closes it."""
-    if hasattr(os, "memfd_create"):  # Unlike /dev/shm, this has no small limit in containers.
-        descriptor = os.memfd_create("p2pfl-model")
-    else:
-        with tempfile.TemporaryFile() as file:
+    # Unlike /dev/shm, this has no small limit in containers. conda's Python lacks `os.memfd_create` even on Linux.
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    descriptor: int = -1 if create is None else create(b"p2pfl-model", _MFD_CLOEXEC)
+    if descriptor < 0:
+        with tempfile.TemporaryFile() as file:  # The system writes it to the disk again and again.
             descriptor = os.dup(file.fileno())
     os.ftruncate(descriptor, size)
     return descriptor
