@@ -17,10 +17,11 @@ from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.node.jobs.training.script import channel
 from p2pfl.node.jobs.training.script.messages import Refusal
 from p2pfl.node.jobs.training.script.task import link_of
-from p2pfl.script.links import peer_link
+from p2pfl.script.links import opening, peer_link
 from p2pfl.script.links.stored_keep import stored_keep
 from p2pfl.script.torch_weights import TorchWeights
 from tests.models.joining import InThread, banks
+from tests.script.pipes import Pipes
 from tests.script.stand_in import Crash
 
 pytestmark = pytest.mark.filterwarnings("ignore:p2pfl")
@@ -103,10 +104,14 @@ def new_state():
     return {"rounds": "", "large": torch.zeros(channel.KEPT_IN_MEMORY, dtype=torch.uint8)}
 
 
-@pytest.fixture
-def member(tmp_path, monkeypatch):
+@pytest.fixture(params=["on the peer's machine", "over ssh"])
+def member(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    return Member(tmp_path, monkeypatch)
+    member = Member(tmp_path, monkeypatch)
+    if request.param == "over ssh":
+        monkeypatch.setenv("P2PFL_VIA", "pipes")
+        monkeypatch.setattr(opening, "run_command", Pipes(lambda job: peer_link.open_link(member.folder, job)).dial)
+    return member
 
 
 def raising(error):

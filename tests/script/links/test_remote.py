@@ -36,7 +36,7 @@ from p2pfl.script.digests import digests_of
 from p2pfl.script.links import opening, peer_link
 from p2pfl.script.links.ranks import meeting
 from p2pfl.script.links.remote import link, server, wire
-from p2pfl.script.links.remote.wire import GREETING, HEARTBEAT, MESSAGE, Wire, encode
+from p2pfl.script.links.remote.wire import GREETING, HEARTBEAT, MESSAGE, PIECE, Wire, encode
 from p2pfl.script.sharing import statistics
 from p2pfl.script.stops import ScriptStopped, fail_at_exit, stop
 from p2pfl.script.warning import _Destination
@@ -351,8 +351,8 @@ def wire_with(content):
     return end
 
 
-def announcing(tensors, kept=0):
-    header = json.dumps({"values": {}, "tensors": tensors, "kept": kept}).encode()
+def announcing(tensors, **sizes):
+    header = json.dumps({"values": {}, "tensors": tensors, "kept": 0} | sizes).encode()
     return MESSAGE + len(header).to_bytes(4, "big") + header
 
 
@@ -369,6 +369,7 @@ BAD_FRAMES = {
     "header of over": MESSAGE + b"\xff" * 4,
     "message of over": announcing({"a": ["int8", [1 << 40]]}),
     "over 137 GB": announcing({}, kept=1 << 40),
+    "a message of over 137": announcing({}, following=1 << 40),
     "unknown dtype": announcing({"a": ["object", [1]]}),
     "damaged": announcing({"a": ["int8", [-1]]}),
     "another program's output": FRAME[:-40] + b"mail\n" + FRAME[-40:],
@@ -380,6 +381,39 @@ BAD_FRAMES = {
 def test_a_bad_frame_is_refused(told):
     with pytest.raises(InvalidConfig, match=told):
         wire_with(BAD_FRAMES[told]).receive()
+
+
+def frames_with_following(parts):
+    incoming, outgoing = pipe()
+    silent, unused = pipe()
+    with incoming, unused:
+        with closing(Wire(silent, outgoing)) as end:
+            end.send({"following": parts})
+        return incoming.readall().removeprefix(GREETING)
+
+
+@pytest.mark.parametrize("parts", [[b"abcdefghi", b"", b"j"], [b"a", b"bcd", b"efgh"]])
+def test_a_state_follows_its_message_in_pieces(monkeypatch, parts):
+    monkeypatch.setattr(wire, "PIECE_BYTES", 4)
+    following = wire_with(frames_with_following(parts)).receive()["following"]
+    assert (bytes(following[0]), b"".join(following)) == (b"abcd", b"".join(parts))
+
+
+@pytest.mark.parametrize(
+    ("last_piece", "error", "told"),
+    [
+        (b"", ConnectionError, "closed"),
+        (PIECE + bytes(34), InvalidConfig, "damaged"),
+        (FRAME, InvalidConfig, "out of turn"),
+    ],
+    ids=["lost", "damaged", "replaced"],
+)
+def test_a_bad_piece_never_reaches_the_peer(monkeypatch, last_piece, error, told):
+    monkeypatch.setattr(wire, "PIECE_BYTES", 4)
+    good, bad = wire_with(frames_with_following([b"abcdef"])[:-35] + last_piece).receive()["following"]
+    assert bytes(good) == b"abcd"
+    with pytest.raises(error, match=told):
+        memoryview(bad)
 
 
 def test_half_a_message_is_a_lost_connection():

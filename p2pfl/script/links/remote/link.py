@@ -25,6 +25,7 @@ from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.mistakes_file import MAX_MISTAKES, MISTAKES
 from p2pfl.node.disk.own_statistics import Statistics
 from p2pfl.node.disk.script_notes import Note, encoded
+from p2pfl.node.jobs.training.script.channel import KEPT_IN_MEMORY
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
@@ -223,7 +224,10 @@ class RemoteLink:
         """Send the hello or an answer, and wait for the next request."""
         if isinstance(answer, TrainAnswer) and self._hello is not None:
             self._hello = replace(self._hello, validates=answer.validates)  # for a new connection
-        reply = self._call("exchange", value=json_of(answer), **bytes_of(answer))
+        content = bytes_of(answer)
+        if isinstance(answer, TrainAnswer) and sum(map(len, answer.kept)) > KEPT_IN_MEMORY:
+            content["following"] = content.pop("kept")  # The peer sums the weights meanwhile.
+        reply = self._call("exchange", value=json_of(answer), **content)
         self._pending = None
         if reply.get("value") is not None:
             self._pending = request_in(reply["value"] | {"tensors": reply["tensors"], "kept": bytearray(reply["kept"])})

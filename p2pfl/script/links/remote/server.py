@@ -4,7 +4,7 @@ The script sends a `call` with a `value`: first `open`, then the names of `Link`
 `value` or an `error`, and the `warnings` of the call. What the link prints reaches the script through stderr.
 A call also brings the script's new `mistakes`, which are stored with the job.
 
-Invariant: the peer gets only whole, checked messages, and one answer for each request.
+Invariant: the peer gets only checked bytes, and one answer for each request. Only a large `keep` can be cut short.
 """
 
 import sys
@@ -27,6 +27,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Answer,
     Hello,
     Train,
+    TrainAnswer,
     bytes_of,
     json_of,
     unpacked,
@@ -162,6 +163,8 @@ class _Server:
             verify_types(answer)
         except (KeyError, TypeError, ValueError) as error:
             raise invalid("an answer that does not fit the peer's request") from error
+        if isinstance(answer, TrainAnswer) and call["following"]:
+            answer.kept = call["following"]
         if isinstance(answer, Hello):
             self._wire.shapes = allowed_shapes(link.terms(), answer)
         request = link.exchange(answer, _load_nothing)

@@ -4,6 +4,9 @@ After the line `GREETING`, each frame is `HEARTBEAT`, or `MESSAGE` followed by: 
 in JSON, each tensor's bytes, the kept state, and the BLAKE3 hash of all that follows the size. The hash finds output of
 a login shell that lands inside a tensor.
 
+A large kept state may instead follow its message, which the other end can then use at once. It travels in frames of
+`PIECE`, `PIECE_BYTES` of the state or its rest, and their hash.
+
 Invariant: names, shapes and sizes are checked before memory is allocated for them.
 """
 
@@ -13,7 +16,9 @@ import queue
 import selectors
 import signal
 import threading
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from importlib.metadata import version
 from io import FileIO
@@ -26,7 +31,7 @@ from pydantic import BaseModel, Field, NonNegativeInt
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, size_text
-from p2pfl.learning.tensors.raw_tensor import DTYPES, RawTensor, in_memory, item_size
+from p2pfl.learning.tensors.raw_tensor import DTYPES, Part, RawTensor, in_memory, item_size
 from p2pfl.node.jobs.training.script.channel import MAX_MESSAGE
 from p2pfl.node.jobs.training.script.messages import MOMENTS, START, Hello
 from p2pfl.script.links.tensor_keys import is_personal
@@ -38,6 +43,8 @@ GREETING = _NAME + f"{VERSION} of p2pfl {version('p2pfl-mesh')}\n".encode()
 """It names the release too, because the messages are those between a script and its peer, which have no version."""
 HEARTBEAT = b"\x00"
 MESSAGE = b"\x01"
+PIECE = b"\x02"
+PIECE_BYTES = 1 << 20
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 60.0
 """After so long without a byte, the other end counts as gone."""
@@ -47,7 +54,8 @@ _MAX_LINE = 120
 _NOISE_ADVICE = "stop the login banner or the shell's startup files, such as ~/.bashrc, from printing to stdout"
 
 Message = dict[str, Any]
-"""JSON values, and `tensors` and `kept` as in `p2pfl.node.jobs.training.script.channel`."""
+"""JSON values, and `tensors` and `kept` as in `p2pfl.node.jobs.training.script.channel`. A received one also has
+`following`, the parts of a kept state that is still arriving. To read one waits for it, and raises as `receive`."""
 Shapes = Mapping[str, Sequence[int] | None]
 """The shape of each tensor by name; None allows any."""
 
@@ -56,6 +64,19 @@ class _Header(BaseModel):
     values: dict[str, Any]
     tensors: dict[str, tuple[str, Annotated[tuple[NonNegativeInt, ...], Field(max_length=64)]]]
     kept: NonNegativeInt
+    following: NonNegativeInt = 0
+
+
+class _Piece:
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self.content: Future[memoryview] = Future()
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __buffer__(self, flags: int, /) -> memoryview:
+        return self.content.result()
 
 
 def allowed_shapes(terms: Terms, hello: Hello | None = None) -> Shapes:
@@ -85,16 +106,22 @@ class Wire:
         self._outgoing = outgoing
         self._selector = selectors.PollSelector()
         self._selector.register(incoming, selectors.EVENT_READ)
-        # The ends speak in turns, so each queue holds at most one message and its end.
+        # The ends speak in turns, so each queue holds at most one message, what follows it, and the end.
         self._received: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
         self._to_send: queue.SimpleQueue[list[Any] | None] = queue.SimpleQueue()
+        self._awaited: deque[_Piece] = deque()
         self._writer = threading.Thread(target=self._write_all, daemon=True)
         self._writer.start()
         threading.Thread(target=self._read_all, daemon=True).start()
 
     def send(self, message: Mapping[str, Any]) -> None:
-        """Start to send a message. Its tensors are not copied, and must not change until the other end has replied."""
+        """Start to send a message. Its tensors are not copied, and must not change until the other end has replied.
+
+        Its entry `following` may have the parts of a kept state that the other end need not wait for.
+        """
         self._to_send.put(encode(message))
+        for piece in _pieces_of(message.get("following", ())):
+            self._to_send.put([PIECE, *piece, _digest(piece)])
 
     def receive(self) -> Message:
         """Wait for the next message.
@@ -136,10 +163,11 @@ class Wire:
             self.is_greeted = True
             while True:
                 self._read_frame()
-        except OSError as error:
-            self._received.put(ConnectionError(str(error)))
         except Exception as error:  # noqa: BLE001 - `receive` raises it
-            self._received.put(error)
+            failure = ConnectionError(str(error)) if isinstance(error, OSError) else error
+            self._received.put(failure)
+            for piece in self._awaited:
+                piece.content.set_exception(failure)
         finally:
             self._incoming.close()
             self.ended.set()
@@ -148,9 +176,14 @@ class Wire:
         kind = self._read(1).tobytes()
         if kind == HEARTBEAT:
             return
+        if kind == PIECE and self._awaited:
+            content = self._read(len(self._awaited[0])).data
+            self._verify_digest([content])
+            self._awaited.popleft().content.set_result(content)
+            return
         if kind != MESSAGE:
             raise _noise(self._read_line(kind))
-        if not self._received.empty():
+        if self._awaited or not self._received.empty():
             raise invalid("a message out of turn")
         self._received.put(self._read_message())
 
@@ -164,14 +197,19 @@ class Wire:
         except (ValueError, RecursionError) as error:
             raise _damaged() from error
         sizes = {name: self._size_of(name, *layout) for name, layout in header.tensors.items()}
-        if sum(sizes.values()) + header.kept > MAX_MESSAGE:
+        if sum(sizes.values()) + header.kept + header.following > MAX_MESSAGE:
             raise invalid(f"a message of over {size_text(MAX_MESSAGE)}")
         tensors = {name: RawTensor(*layout, self._read(sizes[name])) for name, layout in header.tensors.items()}
         kept = self._read(header.kept).data
-        digest = _digest([text, *(tensor.data.data for tensor in tensors.values()), kept])
+        self._verify_digest([text, *(tensor.data.data for tensor in tensors.values()), kept])
+        following = [_Piece(min(PIECE_BYTES, left)) for left in range(header.following, 0, -PIECE_BYTES)]
+        self._awaited.extend(following)
+        return header.values | {"tensors": tensors, "kept": kept, "following": following}
+
+    def _verify_digest(self, parts: Sequence[Any]) -> None:
+        digest = _digest(parts)
         if self._read(len(digest)).tobytes() != digest:
             raise _damaged()
-        return header.values | {"tensors": tensors, "kept": kept}
 
     def _size_of(self, name: str, dtype: str, shape: tuple[int, ...]) -> int:
         """Return the number of bytes of an announced tensor, or refuse it."""
@@ -212,9 +250,26 @@ def encode(message: Mapping[str, Any]) -> list[Any]:
     tensors = values.pop("tensors", {})
     kept = in_memory(values.pop("kept", []))
     layout = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
-    header = json.dumps({"values": values, "tensors": layout, "kept": sum(map(len, kept))}).encode()
+    sizes = {"kept": sum(map(len, kept)), "following": sum(map(len, values.pop("following", ())))}
+    header = json.dumps({"values": values, "tensors": layout, **sizes}).encode()
     parts = [header, *(tensor.data.data for tensor in tensors.values()), *kept]
     return [MESSAGE + len(header).to_bytes(4, "big"), *parts, _digest(parts)]
+
+
+def _pieces_of(parts: Iterable[Part]) -> Iterator[list[memoryview]]:
+    """Yield views that together have `PIECE_BYTES`, or the rest. A part is fetched from its GPU only in its turn."""
+    views: list[memoryview] = []
+    room = PIECE_BYTES
+    for part in parts:
+        (rest,) = in_memory([part])
+        while len(rest) >= room:
+            yield [*views, rest[:room]]
+            rest = rest[room:]
+            views, room = [], PIECE_BYTES
+        views.append(rest)
+        room -= len(rest)
+    if room < PIECE_BYTES:
+        yield views
 
 
 def invalid(what: str) -> InvalidConfig:
