@@ -305,7 +305,7 @@ def test_lightning_evaluates_the_global_model_and_trains_and_logs_as_without(lig
             )
         ends.append((tmp_path / name / "version_0" / "metrics.csv").read_text())
     assert ends[0] == ends[1]
-    assert [list(each) for each in peer.metrics] == [["loss"]] * 4
+    assert [list(each) for each in peer.metrics] == [["loss", "examples"]] * 4
     assert peer.metrics[-1]["loss"] == pytest.approx(module.eval().loss(ROWS).item())
     assert module.trainer.validate(module, DataLoader(ROWS, 6)) == [{"val_loss": peer.metrics[-1]["loss"]}]
 
@@ -367,7 +367,7 @@ def test_hugging_face_evaluates_the_global_model_and_trains_and_logs_as_without(
 
     trainer = None
     logs, metrics = train()
-    assert metrics[-1] == {"loss": trainer.evaluate()["eval_loss"]}
+    assert metrics[-1] == {"loss": trainer.evaluate()["eval_loss"], "examples": len(trainer.eval_dataset)}
     assert train(evaluate=None) == (logs, [{}] * 4)
     assert train(evaluate=lambda _: trainer.evaluate()) == (logs, metrics)
 
