@@ -13,7 +13,7 @@ from typing import Literal
 
 from p2pfl.core.metrics import Mode, usual_mode, words_of
 from p2pfl.core.terms.shared import EXAMPLES
-from p2pfl.core.text import counted, printable
+from p2pfl.core.text import counted, figure_text, printable
 
 Outcome = Literal["gains", "loses", "unclear"]
 
@@ -89,7 +89,7 @@ class Gain:
         verdict = "shows no clear difference" if self.outcome == "unclear" else self.outcome
         change = f"{100 * self.size:+.1f} points" if self.full else f"{self.after - self.before:+.3g}"
         examples = "an unknown number of examples" if self.examples is None else counted(self.examples, "example")
-        figures = f"{printable(self.metric)} {self.after:#.4g} against {self.before:#.4g} {baseline}"
+        figures = f"{printable(self.metric)} {figure_text(self.after)} against {figure_text(self.before)} {baseline}"
         return f"{verdict}: {figures} ({change}), on {examples}"
 
 

@@ -25,6 +25,7 @@ _OF_A_METRIC = re.compile(r".(var|variance|spread|disparity|reduction|decrease|i
 """Nor does one that ends so, as `accuracy_variance` and `error_reduction` do. `variance_loss` is a loss."""
 _NORM = re.compile(r"norm[\W_]*(sq|sqr|squared|2|mean|avg|max)?$|grad\w*norm|norm\w*grad", re.IGNORECASE)
 """In `acc_norm` and `norm_score`, the word means normalized."""
+_WITHOUT_CLASSES = frozenset(("r2", "mse", "rmse", "rmsle", "mae", "mape", "smape", "psnr", "ssim", "reward"))
 
 
 def words_of(name: str) -> set[str]:
@@ -50,6 +51,11 @@ def usual_mode(name: str, *, in_charter: bool = False) -> Mode | None:
     if not modes and not in_charter and _NORM.search(name):
         return "min"
     return modes[0] if len(modes) == 1 else None
+
+
+def may_have_classes(metric: str) -> bool:
+    """Return False if a metric's name shows that the model predicts amounts, or learns by reinforcement."""
+    return not words_of(metric) & _WITHOUT_CLASSES
 
 
 def less_is_better(metric: str, declared: Collection[str] = ()) -> bool:

@@ -49,6 +49,11 @@ def round_text(index: int) -> str:
     return f"round {index + 1}"
 
 
+def figure_text(value: float) -> str:
+    """Write a metric with four digits, also zeros, so that figures compare at a glance: 0.9700, 1305."""
+    return f"{value:#.4g}".removesuffix(".")
+
+
 def rounded_up(bound: float) -> str:
     """Write an upper bound with three digits, and never as less than it is: 2.14 for 2.131."""
     digits = Context(prec=3, rounding=ROUND_CEILING).create_decimal(f"{bound:.12g}")

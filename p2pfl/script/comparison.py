@@ -9,7 +9,7 @@ from p2pfl.core.gain import Gain, gain_of, modes_of
 from p2pfl.core.metrics import usual_mode
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.terms.shared import EXAMPLES
-from p2pfl.core.text import printable, table_lines
+from p2pfl.core.text import figure_text, printable, table_lines
 
 Curve = dict[int, dict[str, float]]
 """Metrics by name, after each number of rounds."""
@@ -80,9 +80,9 @@ class Comparison:
         return Comparison({**self.curves, **other.curves}, kept={**self.kept, **other.kept})
 
     def cell(self, row: str, metric: str) -> str:
-        last = f"{self.last(row, metric):#.4g}"
+        last = figure_text(self.last(row, metric))
         best = self.best(row, metric)
-        figures = last if best is None else f"{last} ({best:#.4g})"
+        figures = last if best is None else f"{last} ({figure_text(best)})"
         return f"{figures} mean" if metric in self.means else figures
 
     def to_json(self) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import Gain, gain_of, modes_of
 from p2pfl.core.terms import TrainingTerms
-from p2pfl.core.text import printable
+from p2pfl.core.text import figure_text, printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Evaluate, Evaluated
 from p2pfl.script.links.link import KeepsStatistics, Link, Load
@@ -43,8 +43,8 @@ NONE_FOR_EVALUATION = (
     "they are kept only for a job that this one continues"
 )
 CHOSEN = (
-    "p2pfl.join: the model now has {which} statistics of batch norm; {metric} is {own:#.4g} with this site's own, and "
-    "{plain:#.4g} with the averaged ones\n"
+    "p2pfl.join: the model now has {which} statistics of batch norm; {metric} is {own} with this site's own, and "
+    "{plain} with the averaged ones\n"
 )
 SPACING = 4
 """The two are compared for the first model, after 4, 16, 64, ... rounds, and for the last. Each costs an evaluation."""
@@ -199,9 +199,8 @@ class OwnStatistics:
             self.is_wanted = self._link.uses_own_statistics(choice=prefers_own(gain, has_them=had_them))
         if self.is_wanted != had_them and gain is not None and self._prints:
             which = "this site's own" if self.is_wanted else "the averaged"
-            sys.stderr.write(
-                CHOSEN.format(which=which, metric=printable(gain.metric), own=gain.after, plain=gain.before)
-            )
+            own, plain = figure_text(gain.after), figure_text(gain.before)
+            sys.stderr.write(CHOSEN.format(which=which, metric=printable(gain.metric), own=own, plain=plain))
         return self.is_wanted != had_them
 
     def _take_turn(self, rounds: int) -> bool:

@@ -107,15 +107,19 @@ def verify_not_stopped() -> None:
         raise error_for(standing.stopped_by)
 
 
-def fail_at_exit(mistake: Mistake) -> None:
-    """Record a mistake that shows when nothing is left to send. The script goes on, but its exit code will be 1."""
+def fail_at_exit(mistake: Mistake, *, once: bool = False) -> None:
+    """Record a mistake that shows when nothing is left to send. The script goes on, but its exit code will be 1.
+
+    With `once`, there is no warning if the exit is going to print this mistake.
+    """
     if mistake.kind in allowed_kinds():
         warn(replace(mistake, outcome="allowed"))
     elif standing.only_warns:
         warn(mistake)
     else:
-        _failures.setdefault((threading.get_ident(), standing.job), mistake)
-        warn(replace(mistake, outcome="stopped"))
+        is_first = _failures.setdefault((threading.get_ident(), standing.job), mistake) is mistake
+        tell = record if once and is_first else warn
+        tell(replace(mistake, outcome="stopped"))
 
 
 def fail_unless_rejoined(mistake: Mistake) -> None:
@@ -127,7 +131,7 @@ def fail_unless_rejoined(mistake: Mistake) -> None:
 def reject_result(mistake: Mistake) -> None:
     """Do `fail_at_exit` for the job's result. A trial's copy only records it, so that the report can follow."""
     if own_role() is None or mistake.kind in allowed_kinds():
-        fail_at_exit(mistake)
+        fail_at_exit(mistake, once=has_launcher())  # A notebook never exits.
     else:
         record(replace(mistake, outcome="stopped"))
 

@@ -9,10 +9,10 @@ from statistics import fmean
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import Gain, gain_of, modes_of
-from p2pfl.core.metrics import less_is_better
+from p2pfl.core.metrics import less_is_better, may_have_classes
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.terms import TrainingTerms
-from p2pfl.core.text import counted, printable
+from p2pfl.core.text import counted, figure_text, printable
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.node.charter.noise_terms import ROUNDS_WITH_NOISE, script_steps
 from p2pfl.node.jobs.training.traffic import traffic_text
@@ -44,6 +44,7 @@ OTHER_LABELS = (
     "First check that the labels mean the same at all sites. If each numbers its own classes or mask values, number "
     "them by p2pfl.union."
 )
+OTHER_UNITS = "First check that targets and inputs have the same unit and scale at all sites."
 
 
 @dataclass(frozen=True)
@@ -107,8 +108,8 @@ def _own_statistics(rows: Comparison, metric: str, peers: Sequence[Record]) -> I
     plain = rows.last("federated", metric)
     if _gain(metric, plain, own) > CLEAR_GAP * _scale(metric, rows.series("federated", metric), own):
         yield Advice(
-            f"With each peer's own statistics of batch norm, it is {own:#.4g} instead of {plain:#.4g}. To deploy "
-            "these, give p2pfl.join or the callback own_statistics=True."
+            f"With each peer's own statistics of batch norm, it is {figure_text(own)} instead of {figure_text(plain)}. "
+            "To deploy these, give p2pfl.join or the callback own_statistics=True."
         )
 
 
@@ -125,8 +126,8 @@ def _on_sites(
     advice = []
     if helped := helped_by_own_statistics(charter, sites, peers):
         lines = [
-            f"  {site} has {printable(gain.metric)} {gain.after:#.4g} instead of "
-            f"{sites[site].last('federated', gain.metric):#.4g}, against {gain.before:#.4g} alone"
+            f"  {site} has {printable(gain.metric)} {figure_text(gain.after)} instead of "
+            f"{figure_text(sites[site].last('federated', gain.metric))}, against {figure_text(gain.before)} alone"
             for site, gain in helped.items()
         ]
         step = "To deploy that model, give p2pfl.join or the callback own_statistics=True at each of these sites."
@@ -147,7 +148,8 @@ def _on_sites(
         Advice("The trial finds no cause. Check that the sites' labels mean the same, or try personal layers.")
     ]
     has_collapsed = gains[behind[0]].size < -LARGE_GAP
-    finding = f"{_names_behind(behind)}\n{OTHER_LABELS}" if has_collapsed else _names_behind(behind)
+    first_step = OTHER_LABELS if may_have_classes(gains[behind[0]].metric) else OTHER_UNITS
+    finding = f"{_names_behind(behind)}\n{first_step}" if has_collapsed else _names_behind(behind)
     return [*advice, Advice(finding), *remedies]
 
 

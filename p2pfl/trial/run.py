@@ -25,6 +25,7 @@ from p2pfl.core.settings import merged
 from p2pfl.core.terms.hints import HintTerms
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.terms.task import MAX_NAMES
+from p2pfl.core.text import figure_text
 from p2pfl.core.trace import Event, SharedEvaluated
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.learning.tensors.tensor_names import some
@@ -570,7 +571,7 @@ class Trial:
 
     def _show_metrics(self, name: str, rounds: int, metrics: Mapping[str, float], means: Sequence[str]) -> None:
         figures = "".join(
-            f"  {metric} {value:#.4g}{' (mean)' if metric in means else ''}"
+            f"  {metric} {figure_text(value)}{' (mean)' if metric in means else ''}"
             for metric, value in metrics.items()
             if metric != EXAMPLES
         )

@@ -28,6 +28,20 @@ def error_at_exit(monkeypatch):
     return error
 
 
+def test_a_rejection_is_printed_only_at_the_exit(error_at_exit, recwarn):
+    stops.reject_result(stops.Mistake("worse-result", "it is worse", ""))
+    assert not recwarn
+    assert "it is worse" in error_at_exit()
+
+
+def test_a_rejection_warns_if_the_exit_prints_another_mistake(error_at_exit):
+    with pytest.warns(p2pfl.ScriptWarning, match="it is local"):
+        stops.fail_at_exit(stops.Mistake("saves-local", "it is local", ""))
+    with pytest.warns(p2pfl.ScriptWarning, match="it is worse"):
+        stops.reject_result(stops.Mistake("worse-result", "it is worse", ""))
+    assert "it is local" in error_at_exit()
+
+
 def interrupted(error, *, after_answers):
     """Return a peer at which the script gets an error once, while it waits."""
     peer = StandIn(nn.Linear(2, 2), 3)

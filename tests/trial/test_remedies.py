@@ -121,6 +121,14 @@ def test_the_labels_of_a_site_that_collapses_are_named_before_batch_norm():
     assert "Batch norm" in norm.text
 
 
+def test_a_regression_that_collapses_is_told_of_units_and_not_of_classes():
+    sites = {"north": rows(-1400, -1305, "local-only", "r2"), "south": rows(0.9, 0.9, "local-only", "r2")}
+    finding, *_ = on_sites(sites)
+    assert "same unit" in finding.text
+    assert "labels" not in finding.text
+    assert "r2 -1305 against" in sites["north"].gain(charter_for(4, 4).training).text()
+
+
 def test_advice_for_a_site_follows_the_likely_cause():
     inputs = Mistake("local-inputs", "the scaler knows only this member's rows", "")
     (only,) = on_sites(two_sites(), (90, 9), averages_batch_norm=True, mistakes=[inputs])

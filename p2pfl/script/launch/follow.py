@@ -216,6 +216,7 @@ class Follower:
 
     def _run(self, job: JobHandle) -> None:
         code, error, _ = self._run_script(job)
+        stop = last_stop(self._folder(job).path / RUN_FOLDER)
         ended = f"the script has ended with code {code}"
         if code == -signal.SIGKILL:
             ended = "the script was killed (code -9), as happens when memory runs out"
@@ -224,6 +225,8 @@ class Follower:
         elif code is None:
             self._tell(f"job {job.id[:8]}: the script was stopped")
         elif not remaining([job]) or not self._consortium.peer.is_serving:
+            if stop is not None and self._script is not None:  # Its error is in this log; a command's may not be.
+                error = f"{ended} ({stop.kind})"
             if code:
                 self._tell(f"job {job.id[:8]}: {error or ended}")
         else:
@@ -232,7 +235,6 @@ class Follower:
             turn = self._turn_of(job)
             turn.crashes = turn.crashes + 1 if turn.rounds == self._rounds(job) else 1
             turn.rounds = self._rounds(job)
-            stop = last_stop(self._folder(job).path / RUN_FOLDER)
             may_go_on = not error or (stop is not None and stop.kind == "left-early")  # as at the end of a time slot
             if not may_go_on or turn.crashes >= ATTEMPTS:
                 self._pass_over(job, error or ended)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.terms.shared import EXAMPLES, HELD_OUT_COUNTS, HELD_OUT_METRICS
+from p2pfl.core.text import figure_text
 from p2pfl.learning.dp_sgd.held_out_counts import metrics_of
 from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
@@ -263,7 +264,7 @@ class Evaluation:
 
     def _show(self, stage: str, metrics: Mapping[str, float], inexact: Collection[str]) -> None:
         """Print metrics under `p2pfl run --config`."""
-        figures = "  ".join(f"{name} {value:#.4g}" for name, value in metrics.items() if name != EXAMPLES)
+        figures = "  ".join(f"{name} {figure_text(value)}" for name, value in metrics.items() if name != EXAMPLES)
         if figures and self._is_first_rank and FOLDER in os.environ:
             remark = f"; may be off by more than 0.01: {', '.join(inexact)}" if inexact else ""
             sys.stderr.write(f"{CALLER}: {stage}: {figures}{remark}\n")

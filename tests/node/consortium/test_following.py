@@ -497,6 +497,7 @@ def test_no_hook_deploys_an_untrained_result_even_if_a_launcher_hides_the_code(s
     assert (notice.exit_code, "is the initial model" in notice.subject) == (1, True)
     assert "a row says" not in notice.model_dump_json()
     assert "ERROR untrained-result" in p2pfl("jobs", site.folder)
+    assert f"job {running.id[:8]}: the script has ended with code 1 (untrained-result)" in site.said
 
 
 @pytest.mark.parametrize("code", [0, 1, None])

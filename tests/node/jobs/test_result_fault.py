@@ -79,6 +79,12 @@ def test_most_rounds_need_an_average(tmp_path, pump, fault, averaged, kind):
     assert fault() == "worse-result"  # which --allow few-averages does not lift
 
 
+@pytest.mark.parametrize(("metric", "names_labels"), [("accuracy", True), ("val_r2", False), ("reward", False)])
+def test_a_rejection_names_labels_only_if_the_model_may_have_classes(tmp_path, pump, metric, names_labels):
+    note_figures(tmp_path, modes={metric: "max"}, best={metric: 0.9}, last={metric: 0.1}, is_judged=True)
+    assert ("labels" in result_fault(tmp_path, pump.charter).advice) == names_labels
+
+
 @pytest.mark.parametrize(("last", "weight"), [(0.89, 1.0), (0.6, 2.0)], ids=["accepted", "rejected"])
 def test_under_monitor_the_best_model_is_the_member_s_own_only_if_it_rejects_the_result(tmp_path, pump, last, weight):
     training = pump.charter.training.model_copy(update={"monitor": "accuracy", "mode": "max"})

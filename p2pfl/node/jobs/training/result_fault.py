@@ -6,6 +6,7 @@ All of it depends on this member's rows, and so never leaves the member.
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.metrics import may_have_classes
 from p2pfl.core.text import counted
 from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
 from p2pfl.node.disk.own_figures import read_figures
@@ -31,6 +32,12 @@ WORSE = Mistake(
     "check that all members code their labels alike and give targets and inputs the same unit and scale, then try a "
     "lower learning rate or fewer rounds, and last suspect poisoning; p2pfl export --best writes the best model",
 )
+WORSE_WITHOUT_CLASSES = Mistake(
+    WORSE.kind,
+    WORSE.problem,
+    "check that all members give targets and inputs the same unit and scale, then try a lower learning rate or fewer "
+    "rounds, and last suspect poisoning; p2pfl export --best writes the best model",
+)
 OF_RESULT = {each.kind for each in (FEW_AVERAGES, UNTRAINED, WORSE)}
 """No correction of the script mends these, since the job is over."""
 
@@ -43,7 +50,8 @@ def result_fault(run: Path, charter: Charter) -> Mistake | None:
     has_stops = (run / STOPS_FILE).exists()  # Only a script's run has that file.
     judgment = judgment_of(figures) if has_stops or figures.is_judged else None
     if judgment is not None and judgment.is_rejected:  # First, so that allowing another kind does not hide it.
-        return WORSE.format(decline=decline_text(judgment, figures))
+        worse = WORSE if may_have_classes(judgment.gain.metric) else WORSE_WITHOUT_CLASSES
+        return worse.format(decline=decline_text(judgment, figures))
     return _lack_of_training(run, charter, continues=figures.continues) if has_stops else None
 
 
