@@ -1,5 +1,6 @@
 """A round waits for the device a few times, however many tensors the model has."""
 
+import gc
 from itertools import pairwise
 
 import pytest
@@ -58,7 +59,8 @@ def with_batch_norm(layers):
 
 
 def waits_in_a_round(model, make_optimizer, folder):
-    """Return the waits that each later round has, with its steps. Any file that the process writes adds one."""
+    """Return the most waits in one of the later rounds, with its steps. The script itself never waits."""
+    gc.collect()  # The end check of an earlier test reads its model when that is freed.
     peer = WithOuterStep(model, ROUNDS, folder)
     peer.average = lambda _, own: (0.9 * own).to(own)
     peer.constants = [name for name, each in model.named_parameters() if not each.requires_grad]
@@ -75,7 +77,7 @@ def waits_in_a_round(model, make_optimizer, folder):
                 sum(layer(inputs).sin().mean() for layer in model if layer.weight.requires_grad).backward()
                 optimizer.step()
             federation.step()
-    return min(after - before for before, after in pairwise(counts[1:]))
+    return max(after - before for before, after in pairwise(counts[1:]))
 
 
 @pytest.mark.parametrize(
