@@ -226,7 +226,8 @@ class Trial:
     def _shared_files(self, first_join: int) -> SharedFiles:
         last = next(copy for copy in self._copies if copy.role.mode == "federated")  # It starts first, and leaves last.
         joins = [copy.role.opened_at("join") for copy in self._started]
-        phases = Phases(first_join, last.started_at, last.role.opened_at("leave"), joins)
+        sites = [copy.role.site for copy in self._started]
+        phases = Phases(first_join, last.started_at, last.role.opened_at("leave"), joins, sites, last.role.site)
         return shared_files(Path.cwd(), phases, [copy.record.written for copy in self._started])
 
     def _found_federation(self, baselines: Sequence[Record], constant: list[str] | None) -> "LocalFederation":

@@ -34,6 +34,10 @@ class Phases(NamedTuple):
     alone: int
     joins: Sequence[int]
     """When each copy began to train, in the order of their starts."""
+    sites: Sequence[str] = ()
+    """With `--sites`, each copy's site, in the same order."""
+    last_site: str = ""
+    """With `--sites`, that of the copy that ran alone."""
 
 
 def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]]) -> SharedFiles:
@@ -56,20 +60,42 @@ def shared_files(folder: Path, phases: Phases, written: Sequence[set[Path]]) -> 
         and own.isdisjoint([path, *path.parents])
         and time_ns > joined_at.get(path, 0)
     }
-    lines = SharedFiles([], [])
-    if saved := [name for name, time_ns in modified.items() if time_ns >= phases.alone]:
-        subject = "It now has" if len(saved) == 1 else "They now have"
-        lines.notes.append(f"Several copies wrote {some_files(saved)}. {subject} the federated model.")
-    if earlier := [name for name, time_ns in modified.items() if phases.federation <= time_ns < phases.alone]:
-        lines.notes.append(
-            f"Several copies wrote {some_files(earlier)}. What is there now may be older than the final model."
-        )
+    saved = [name for name, time_ns in modified.items() if time_ns >= phases.alone]
+    earlier = [name for name, time_ns in modified.items() if phases.federation <= time_ns < phases.alone]
+    notes = _notes_on_sites(saved, earlier, phases, written) if phases.last_site else _notes(saved, earlier)
+    lines = SharedFiles(notes, [])
     if stale := [name for name, time_ns in modified.items() if time_ns < phases.federation]:
         lines.warnings.append(
             f"a baseline, and not the federation, has last written {some_files(stale)} in the working folder, which "
             "all copies share; save after training, or write into federation.output or $P2PFL_OUTPUT"
         )
     return lines
+
+
+def _notes(saved: list[str], earlier: list[str]) -> list[str]:
+    """Return the notes on files that the last copy has `saved` after training, and on those written `earlier`."""
+    notes = []
+    if saved:
+        subject = "It now has" if len(saved) == 1 else "They now have"
+        notes.append(f"Several copies wrote {some_files(saved)}. {subject} the federated model.")
+    if earlier:
+        notes.append(
+            f"Several copies wrote {some_files(earlier)}. What is there now may be older than the final model."
+        )
+    return notes
+
+
+def _notes_on_sites(saved: list[str], earlier: list[str], phases: Phases, written: Sequence[set[Path]]) -> list[str]:
+    """Like `_notes`, but a site's files can differ from the others', and what only one site writes is not shared."""
+    pairs = {(str(path), site) for paths, site in zip(written, phases.sites, strict=True) for path in paths}
+    sites_of = Counter(name for name, _ in pairs)
+    notes = []
+    if names := [name for name in saved if sites_of[name] > 1]:
+        last = f"The federated copy of {phases.last_site} was the last, after training."
+        notes.append(f"Several sites wrote {some_files(names)}. {last}")
+    if names := [name for name in earlier if sites_of[name] > 1]:
+        notes.append(f"Several sites wrote {some_files(names)}. Any of them may have been the last, during training.")
+    return notes
 
 
 def collision(folder: Path, since_ns: int, written: set[Path], output: str) -> str:

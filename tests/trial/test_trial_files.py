@@ -18,11 +18,11 @@ def write_at(path, seconds):
     os.utime(path, ns=(seconds * SECOND, seconds * SECOND))
 
 
-def files_in(folder, times, written=((),) * 4, joins=(10,) * 4):
+def files_in(folder, times, written=((),) * 4, joins=(10,) * 4, sites=""):
     for name, seconds in times.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         write_at(folder / name, seconds)
-    phases = Phases(10 * SECOND, 15 * SECOND, 20 * SECOND, [each * SECOND for each in joins])
+    phases = Phases(10 * SECOND, 15 * SECOND, 20 * SECOND, [each * SECOND for each in joins], sites, sites[:1])
     return shared_files(folder, phases, [set(map(Path, names)) for names in written])
 
 
@@ -50,6 +50,24 @@ def test_each_shared_file_is_named_with_its_last_writer(tmp_path):
     ]
     [warning] = files.warnings
     assert "a baseline, and not the federation, has last written best.txt in" in warning
+
+
+def test_with_sites_only_files_of_several_sites_are_named_and_none_is_said_to_hold_the_model(tmp_path):
+    times = {"metrics.json": 20, "log.txt": 18, "a.pt": 20, "b.pt": 19, "c.pt": 18, "b.safetensors": 19}
+    written = [["metrics.json", "log.txt", f"{site}.pt"] for site in "abcabc"]
+    notes, warnings = files_in(tmp_path, times, written, joins=(10,) * 6, sites="abcabc")
+    assert notes == [
+        "Several sites wrote metrics.json. The federated copy of a was the last, after training.",
+        "Several sites wrote log.txt. Any of them may have been the last, during training.",
+    ]
+    assert not warnings
+
+
+def test_a_sites_own_file_that_only_its_baseline_has_written_is_warned_of(tmp_path):
+    written = [[], ["best-b.pt"], [], [], [], []]
+    notes, [warning] = files_in(tmp_path, {"best-b.pt": 12}, written, joins=(10,) * 6, sites="abcabc")
+    assert not notes
+    assert "a baseline, and not the federation, has last written best-b.pt in" in warning
 
 
 def test_a_cache_that_a_later_site_makes_before_it_trains_is_not_named(tmp_path):
