@@ -8,7 +8,7 @@ from p2pfl.core.settings import Settings
 
 NoticeEvent = Literal[
     "job_waits", "change_waits", "approval_lapses", "job_ended", "job_failed", "member_away", "disk_low",
-    "results_expire", "table_warning", "job_passed_over", "left_out", "script_ended",
+    "results_expire", "table_warning", "job_passed_over", "left_out", "script_ended", "script_down", "member_line",
 ]  # fmt: skip
 MAX_URLS = 16
 MAX_COMMAND_WORDS = 64

@@ -29,6 +29,7 @@ from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.followed_commands import allow, allow_for_draft, command_of, followed_command, to_confirm
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.script_news import tell_members
 from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.web import content, mere_proposer, proposing
 from p2pfl.web.downloads import Export, download
@@ -109,7 +110,7 @@ class Buttons:
             return source.response(job)
 
     def answer(self, visit: Visit) -> Response:
-        """Approve, refuse, withdraw or start a job."""
+        """Approve, refuse, withdraw or start a job, or send a line to its members."""
         if proposing.asks_for_form(visit):
             return job_screen(visit)
         job = visit.job()
@@ -149,6 +150,8 @@ class Buttons:
                 job.withdraw(reason)
             case "start":
                 job.start()
+            case "tell":
+                tell_members(visit.consortium.file, visit.consortium.file.find(job.id), visit.get("line"))
 
     def _approve(self, visit: Visit, job: JobHandle) -> None:
         dataset = approved_dataset(visit, job)

@@ -92,10 +92,16 @@ class Badge(NamedTuple):
 
 
 TAKES_PART = Badge("takes part", "busy")
+SCRIPT_ENDED = Badge("script has ended", "bad")
 
 
 def presences(job: Job[Any], view: JobView, me: str) -> dict[str, Badge]:
     """Return how the members stand in a running job. It lacks those of whom this member knows only the signature."""
+    ended = [*view.ended_scripts, *([me] if view.script_end else [])]
+    return _presences_in_rounds(job, view, me) | dict.fromkeys(ended, SCRIPT_ENDED)
+
+
+def _presences_in_rounds(job: Job[Any], view: JobView, me: str) -> dict[str, Badge]:
     progress = read_progress(job.folder / RUN_FOLDER / STATUS_FILE)
     step = "" if view.step is None else view.step.text
     if step.startswith(WAITS_FOR_SCRIPT) or (progress is not None and progress.lacks_script):
@@ -122,6 +128,8 @@ def state_of(view: JobView, me: str) -> Badge:
             return Badge("your script has stopped", "bad")
         if view.state is State.DONE:
             return Badge("done, but your script failed", "bad")
+    if view.script_end is not None:
+        return Badge("your script has ended", "bad")
     if view.waits_for_you:
         return Badge("waits for you", "warn")
     if view.queued_behind:

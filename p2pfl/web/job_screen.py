@@ -27,6 +27,7 @@ from p2pfl.node.consortium.followed_commands import followed_command, is_followe
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import with_own_part
 from p2pfl.node.consortium.retry_command import command_to_go_on
+from p2pfl.node.consortium.script_news import is_told_of
 from p2pfl.node.consortium.series import approval_facts, metric_columns, unanswered
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.jobs.kind import Fact, Family, Job, family_of, kind_named
@@ -70,6 +71,7 @@ class Details:
         command: what `p2pfl run --follow` starts once the job is approved; empty if nothing.
         is_followed: whether that is up.
         needs_confirmation: whether the job is approved, and the command still needs a person's word.
+        takes_line: whether this member can send a line to the job's members.
         fault: the error that has stopped the reading; empty if there was none.
     """
 
@@ -95,6 +97,7 @@ class Details:
     command: str = ""
     is_followed: bool = False
     needs_confirmation: bool = False
+    takes_line: bool = False
     fault: str = ""
 
 
@@ -195,6 +198,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
         details.can_continue = page.can_continue(terms)
     elif view.state is State.RUNNING:
         details.outcome = outcomes.progress_of(visit.consortium, job.id)
+        details.takes_line = me in view.members and is_told_of(terms.charter)
         details.presences = content.presences(terms, view, me)
     elif view.waits_for_you and dataset:
         # If this member has to approve the job a second time, a fresh form starts with its earlier choices.

@@ -8,6 +8,8 @@ It has what only this member needs; what all share is in the ledger.
     command.txt     the command of `p2pfl run --follow` that the approver was shown
     passed-over.txt why that command is not started; it may quote data
     script-run.json that command's output folder and exit code; see `p2pfl.node.consortium.script_runs`
+    script-life     locked while a script runs, and then has its end; see `p2pfl.node.disk.script_life`
+    lines/          the members' lines; see `p2pfl.node.consortium.member_lines`
     begun           is there once the job's process has been started
     cleaned         is there once its result has been removed
     progress.json   how far it is

@@ -32,6 +32,7 @@ class PeerState(Settings):
         contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
         releases: the release of p2pfl that each linked member has named. It is untrusted text.
         transfers: by job, the files that are on their way.
+        ended_scripts: by job, the linked members that say that their script has ended, and holds up a round.
     """
 
     is_serving: bool = False
@@ -46,6 +47,7 @@ class PeerState(Settings):
     contacts: dict[str, str] = Field(default_factory=dict)
     releases: dict[str, str] = Field(default_factory=dict)
     transfers: dict[str, tuple[Transfer, ...]] = Field(default_factory=dict)
+    ended_scripts: dict[str, tuple[str, ...]] = Field(default_factory=dict)
 
     def lasting(self) -> PeerState:
         """Return what stays true after the peer has ended."""

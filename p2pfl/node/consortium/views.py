@@ -1,6 +1,6 @@
 """Sums up the ledger's entries about a job in a `JobView`, for commands, notebooks and the web UI.
 
-Titles, notes and reasons come from other members. Show them as plain text, and never as markup.
+Titles, notes, reasons and lines come from other members. Show them as plain text, and never as markup.
 """
 
 import time
@@ -17,10 +17,12 @@ from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder, Step
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.member_lines import MemberLine, lines_in
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.script_runs import ScriptRun, queued_behind, script_run
 from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
 from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.script_life import ScriptEnd, script_end
 from p2pfl.node.disk.table_warnings import serious_warnings
 from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.monitoring.status import is_disk_full
@@ -64,6 +66,9 @@ class JobView:
         script: the `output` folder and `exit_code` of the script that `p2pfl run --follow` has started; else None.
         script_failure: how that script has failed although the job is done; else empty.
         upgrade_notes: a line for each linked member that has not answered, and runs an older release than the proposer.
+        script_end: when (`at`) and with which `code` this member's script has ended, while the job runs; else None.
+        ended_scripts: the other members that say that their script has ended, and has not come back for a round.
+        lines: the latest line that each member has sent with `tell`, each with its `member`, `at` and `text`.
     """
 
     id: str
@@ -96,6 +101,9 @@ class JobView:
     script: ScriptRun | None = None
     script_failure: str = ""
     upgrade_notes: tuple[str, ...] = ()
+    script_end: ScriptEnd | None = None
+    ended_scripts: tuple[str, ...] = ()
+    lines: tuple[MemberLine, ...] = ()
 
     def receiving(self, me: str) -> set[str]:
         """Return the members that are known to be still receiving the files of a job that waits for answers."""
@@ -117,6 +125,8 @@ class JobView:
             "state": self.state.value,
             "step": None if self.step is None else self.step._asdict(),
             "script": None if self.script is None else self.script.model_dump(),
+            "script_end": None if self.script_end is None else self.script_end._asdict(),
+            "lines": [each._asdict() for each in self.lines],
             "mistakes": [asdict(each) for each in self.mistakes],
             "transfers": [each.model_dump() for each in self.transfers],
         }
@@ -129,6 +139,10 @@ class JobView:
 
     def status(self) -> str:
         """Return a few words on what the job waits for, or on how it has ended."""
+        ends = [f"the script of {name} has ended, and has not come back" for name in self.ended_scripts]
+        return "; ".join(filter(None, (str(self.script_end or ""), *ends, self._stage())))
+
+    def _stage(self) -> str:
         names = ", ".join(self.waits_for)
         if self.state is State.RUNNING and self.step is not None:
             count = f"{self.step.done} of {self.step.total}" if self.step.total else ""
@@ -168,6 +182,8 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     owes_signature = status.state is State.SIGNING and me in status.waits_for
     script = script_run(file, job)
     unanswered = status.waits_for if status.state is State.WAITING else ()
+    runs_here = status.state is State.RUNNING and me in members
+    has_script = runs_here and family_of(proposal.kind) is Family.TRAINING  # A survey's script ends before its job.
     return JobView(
         id=job.id,
         kind=proposal.kind,
@@ -199,6 +215,9 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         script=script,
         script_failure=script.failure if script and is_done and not JobFolder(folder).is_cleaned else "",
         upgrade_notes=tuple(peer.upgrade_notes(job.proposer, unanswered)),
+        script_end=script_end(folder) if has_script else None,
+        ended_scripts=tuple(name for name in peer.ended_scripts.get(job.id, ()) if has_script),
+        lines=lines_in(folder),
     )
 
 

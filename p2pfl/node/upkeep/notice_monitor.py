@@ -39,6 +39,8 @@ MEMORY_FILE = "announced.json"
 LAPSE_WARNING = 2 * DAY
 """An approval expires if its job does not start in time. The warning comes so many seconds before."""
 HOUR = 3600
+LINE_SECONDS = 600
+"""A member's lines about a job are announced at most once in each period of this length."""
 MAX_LEFT_OUT = 1000
 """How many sets of members are remembered."""
 
@@ -107,6 +109,14 @@ class NoticeMonitor:
             else:
                 ends.append(notices.script_ended(home, view, run, dataset, first.id))
         condition_by_key = {_key_of(home, notice): notice for notice in conditions}
+        condition_by_key |= {
+            f"member_line {view.id} {line.member} {line.at // LINE_SECONDS}": notices.member_line(
+                home, view, line.member
+            )
+            for view in views
+            for line in view.lines
+            if line.member != self._file.me
+        }
         new_conditions = [notice for key, notice in condition_by_key.items() if key not in self._memory.conditions]
         self._remember(views, running, list(condition_by_key), int(now // HOUR))
         return [*new_conditions, *omissions, *ends]
@@ -161,6 +171,9 @@ class NoticeMonitor:
             yield notices.job_passed_over(home, view)
         if view.warnings:
             yield notices.table_warning(home, view)
+        if view.script_end is not None:
+            yield notices.script_down(home, view, me)
+        yield from (notices.script_down(home, view, name) for name in view.ended_scripts)
         if view.state is State.RUNNING:
             yield from _awaited_members(home, view.id, now)
         is_concerned = view.waits_for_you or me in view.approved
@@ -218,6 +231,8 @@ class NoticeMonitor:
 def _key_of(home: Home, notice: Notice) -> str:
     """Return what identifies a condition. A job that is passed over again after a new approval is news."""
     key = f"{notice.event} {notice.about}"
+    if notice.event == "script_down":  # The subject names the member.
+        return f"{key} {notice.subject}"
     return f"{key} {JobFolder.of(home, notice.about).allowed_at}" if notice.event == "job_passed_over" else key
 
 

@@ -97,6 +97,18 @@ def job_passed_over(home: Home, job: JobView) -> Notice:
     return _about_job(home, "job_passed_over", job, "is passed over", "Your script does not run for it.")
 
 
+def script_down(home: Home, job: JobView, name: str) -> Notice:
+    """Return the notice of a running job whose script has ended at a member, which may be this one."""
+    if name != home.config.name:
+        return _about_job(home, "script_down", job, f"lacks the script of {name}", "It has ended, and not come back.")
+    return _about_job(home, "script_down", job, "lacks your script", f"The job runs, but {job.script_end}.")
+
+
+def member_line(home: Home, job: JobView, name: str) -> Notice:
+    """Return the notice of another member's line. It lacks the text, which was meant only for the job's members."""
+    return _about_job(home, "member_line", job, f"has a line from {name}")
+
+
 def script_ended(home: Home, job: JobView, run: ScriptRun, dataset: str, first_job: str) -> Notice:
     """Return the notice of a job that is done, and whose script under `p2pfl run --follow` writes no more files."""
     news = f"is done, but {run.failure}" if run.failure else "is done, and your script has ended with code 0"

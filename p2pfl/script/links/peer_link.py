@@ -16,6 +16,7 @@ from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
 from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, is_judged_with_own, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
+from p2pfl.node.disk.script_life import live_until_exit
 from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import changed_statistic, changed_text, final_evaluation, stored_totals
@@ -177,6 +178,8 @@ class PeerLink:
 
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
+        if isinstance(self._peer, JobPeer):
+            live_until_exit(self._run.parent)
         self._channel = self._peer.connect()
         if self._channel is not None:  # More rounds follow, and so another end.
             self._has_told_of_end = False
