@@ -23,8 +23,10 @@ from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.mistakes_file import Mistake, last_stop
 from p2pfl.node.jobs.training.script.channel import connect
 from p2pfl.node.jobs.training.script.messages import (
+    Evaluate,
     Evaluated,
     Hello,
+    Train,
     TrainAnswer,
     packed,
 )
@@ -311,6 +313,19 @@ def test_a_wrong_answer_does_not_reach_the_peer(pipes, peer, answer, told):
         with pytest.raises(InvalidConfig, match=told):
             remote.exchange(answer, Mock())
     assert not peer.answers
+
+
+def test_a_tensor_that_was_just_evaluated_does_not_cross_the_link_again(pipes, peer):
+    def model(bias):
+        return {"weight": raw_of(torch.ones(1, 1)), "bias": raw_of(torch.tensor([bias]))}
+
+    peer.exchange = Mock(side_effect=[Evaluate(model(2.0)), Train(0, model(3.0)), Train(1, model(3.0))])
+    with closing(link.RemoteLink(pipes.dial, None)) as remote:
+        remote.connect()
+        answers = (Hello(**HELLO), Evaluated({}), TrainAnswer(1.0))
+        evaluated, first, second = (remote.exchange(answer, Mock()).tensors for answer in answers)
+    assert first["weight"] is evaluated["weight"] is not second["weight"]
+    assert first["bias"].numbers() == second["bias"].numbers() == 3
 
 
 def test_a_wrong_tensor_does_not_reach_the_script(peer, model):

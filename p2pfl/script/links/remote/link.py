@@ -86,6 +86,8 @@ class RemoteLink:
         """The request on which the script works."""
         self._pending: Request | None = None
         """The request with which the peer waits on this connection."""
+        self._evaluated: Mapping[str, RawTensor] = {}
+        """The tensors of the last `Evaluate`, which the next `Train` need not bring again."""
         self._mistakes: deque[Mistake] = deque(maxlen=MAX_MISTAKES)
         """Those that the next call takes to the peer's machine. The script adds to them without `_turn`."""
         record_with(self._record)
@@ -191,6 +193,7 @@ class RemoteLink:
         with self._turn:
             self._is_connected = False
             self._hello = self._given = self._pending = None
+            self._evaluated = {}
         self._for_script(lambda: self._call("disconnect"))
 
     def close(self) -> None:
@@ -230,7 +233,17 @@ class RemoteLink:
         reply = self._call("exchange", value=json_of(answer), **content)
         self._pending = None
         if reply.get("value") is not None:
-            self._pending = request_in(reply["value"] | {"tensors": reply["tensors"], "kept": bytearray(reply["kept"])})
+            self._pending = self._request_in(reply)
+
+    def _request_in(self, reply: Message) -> Request:
+        try:
+            tensors = {name: self._evaluated[name] for name in reply["as_evaluated"]} | reply["tensors"]
+        except (KeyError, TypeError) as error:
+            raise invalid("the name of a tensor that it has not sent") from error
+        request = request_in(reply["value"] | {"tensors": tensors, "kept": bytearray(reply["kept"])})
+        if not isinstance(request, Pooled):
+            self._evaluated = {} if isinstance(request, Train) else request.tensors
+        return request
 
     def _call(self, method: str, **arguments: Any) -> Message:
         if self._wire is None:

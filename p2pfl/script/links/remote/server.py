@@ -2,6 +2,7 @@
 
 The script sends a `call` with a `value`: first `open`, then the names of `Link`'s methods. Each gets one reply, with a
 `value` or an `error`, and the `warnings` of the call. What the link prints reaches the script through stderr.
+A `Train` only names the tensors that are `as_evaluated`: the script still has them from the last `Evaluate`.
 A call also brings the script's new `mistakes`, which are stored with the job.
 
 Invariant: the peer gets only checked bytes, and one answer for each request. Only a large `keep` can be cut short.
@@ -17,7 +18,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from blake3 import blake3
+
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.consortium.script_client import LastingConsortium
 from p2pfl.node.consortium.script_runs import current_job
 from p2pfl.node.disk.mistakes_file import MAX_MISTAKES, MISTAKES, Mistake
@@ -25,7 +29,9 @@ from p2pfl.node.disk.script_notes import Note, decoded
 from p2pfl.node.jobs.training.script.messages import (
     ANSWER_TO,
     Answer,
+    Evaluate,
     Hello,
+    Request,
     Train,
     TrainAnswer,
     bytes_of,
@@ -66,6 +72,8 @@ class _Server:
         self._opener = opener
         self._expected: type[Answer] = Hello
         """What the next `exchange` must carry."""
+        self._evaluated: dict[str, object] = {}
+        """The fingerprints of the tensors in the last `Evaluate`, until the next `Train`."""
 
     def run(self) -> None:
         try:
@@ -113,6 +121,7 @@ class _Server:
                 return {"kept": [encode_values(link.final_metrics())]}
             case "connect":
                 self._expected = Hello
+                self._evaluated = {}
                 self._wire.shapes = allowed_shapes(link.terms())
                 return {"value": link.connect()}
             case "exchange":
@@ -173,7 +182,20 @@ class _Server:
         if isinstance(request, Train) and request.has_start:  # In one reply, a lost connection cannot part the two.
             link.load_start(request, _load_nothing)
         self._expected = ANSWER_TO[type(request)]
-        return {"value": json_of(request), **bytes_of(request)}
+        return self._reply_with(request)
+
+    def _reply_with(self, request: Request) -> Message:
+        as_evaluated = []
+        if isinstance(request, Evaluate):
+            self._evaluated = {name: _fingerprint(raw) for name, raw in request.tensors.items()}
+        elif isinstance(request, Train):
+            common = (name for name in request.tensors if name in self._evaluated)
+            as_evaluated = [name for name in common if _fingerprint(request.tensors[name]) == self._evaluated[name]]
+            self._evaluated = {}
+        content = bytes_of(request)
+        for name in as_evaluated:
+            del content["tensors"][name]
+        return {"value": json_of(request), "as_evaluated": as_evaluated, **content}
 
 
 def open_job(folder: Path, job: str, asked: str | None) -> AbstractContextManager[Link]:
@@ -210,6 +232,10 @@ def open_followed_job(folder: Path, dataset: str, asked: str | None) -> Abstract
             "from an earlier job, check both --dataset options, remove job= from it, and let --command wait for it"
         )
     return open_link(folder, asked)
+
+
+def _fingerprint(raw: RawTensor) -> object:
+    return raw.dtype, raw.shape, blake3(raw.data.data if raw.data.size else b"").digest()
 
 
 def _mistakes_in(call: Message) -> list[Mistake]:
