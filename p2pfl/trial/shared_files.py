@@ -94,7 +94,8 @@ def _notes_on_sites(saved: list[str], earlier: list[str], phases: Phases, writte
         last = f"The federated copy of {phases.last_site} was the last, after training."
         notes.append(f"Several sites wrote {some_files(names)}. {last}")
     if names := [name for name in earlier if sites_of[name] > 1]:
-        notes.append(f"Several sites wrote {some_files(names)}. Any of them may have been the last, during training.")
+        last = "Any of them may have been the last, perhaps during training."
+        notes.append(f"Several sites wrote {some_files(names)}. {last}")
     return notes
 
 

@@ -58,7 +58,7 @@ def test_with_sites_only_files_of_several_sites_are_named_and_none_is_said_to_ho
     notes, warnings = files_in(tmp_path, times, written, joins=(10,) * 6, sites="abcabc")
     assert notes == [
         "Several sites wrote metrics.json. The federated copy of a was the last, after training.",
-        "Several sites wrote log.txt. Any of them may have been the last, during training.",
+        "Several sites wrote log.txt. Any of them may have been the last, perhaps during training.",
     ]
     assert not warnings
 
