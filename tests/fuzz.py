@@ -22,6 +22,7 @@ DECODERS = (
     "tests/core/test_trace.py",
     "tests/core/test_settings.py",
     "tests/core/test_charter.py",
+    "tests/core/test_script_pack.py",
     "tests/crypto/test_handshake.py",
     "tests/crypto/test_shares.py",
     "tests/crypto/test_envelope.py",

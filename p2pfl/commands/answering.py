@@ -68,6 +68,7 @@ def approve(
 
     In a program, write --yes. Without a terminal, the answer is read from standard input. Only yes approves.
     """
+    from p2pfl.commands.text.code import approval_lines
     from p2pfl.commands.text.jobs import command_lines, heading, series_approval_lines, terms_lines
     from p2pfl.core.settings import settings_from
     from p2pfl.node.consortium.dataset_choice import reads_own_data
@@ -76,7 +77,7 @@ def approve(
     handle = _job(folder, job)
     handle.await_files(only_terms=False, tell=say)  # The summary of a task's code needs all files.
     terms = terms_lines(handle, dataset)
-    say_all([*heading(handle.consortium, handle.view()), *terms])
+    say_all([*heading(handle.consortium, handle.view()), *terms, *approval_lines(handle)])
     unconfirmed = to_confirm(handle)
     if unconfirmed and dataset in (None, handle.dataset()):
         _confirm_command(unconfirmed, yes=yes)

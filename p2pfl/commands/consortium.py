@@ -1,4 +1,4 @@
-"""The commands for a consortium's jobs: `p2pfl serve | propose | jobs`.
+"""The commands for a consortium's jobs: `p2pfl serve | propose | jobs | code`.
 
 A *consortium* is a group of members who have signed a *charter*. One member proposes a *job*, such as a training, and
 the others approve or refuse it (`answering.py`). The commands write that into the member's *ledger*, and its *peer*,
@@ -26,10 +26,12 @@ from p2pfl.commands.common import (
     emit,
     say,
 )
+from p2pfl.commands.consent import ask
 from p2pfl.commands.job_common import (
     DatasetName,
     Folder,
     Invited,
+    JobId,
     JobNote,
     MinMembers,
     Options,
@@ -97,6 +99,26 @@ def propose(
             "trial. Nobody learns whose they are.",
         ),
     ] = False,
+    send_script: Annotated[
+        bool | None,
+        typer.Option(
+            "--send-script/--no-send-script",
+            help="Send the code that the trial of --like has run, for each member to read and approve. Default: only "
+            "the script that an earlier job has carried.",
+        ),
+    ] = None,
+    script_from: Annotated[
+        Path | None,
+        typer.Option(metavar="TRIAL", help="With --continue or --like JOB: send the code of this newer trial."),
+    ] = None,
+    with_files: Annotated[
+        list[Path] | None,
+        typer.Option("--with", metavar="FILE", help="Send this file too, such as a configuration. Repeatable."),
+    ] = None,
+    send_arguments: Annotated[
+        bool, typer.Option("--send-arguments", help="Also show the others the arguments of the script in its trial.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Send the script's files without asking.")] = False,
     rounds: Annotated[
         int | None,
         typer.Option(
@@ -184,7 +206,7 @@ def propose(
     """Propose a job to the other members. That also counts as your approval.
 
     For a script, run a trial with p2pfl run, and give its folder to --like. The job has the trial's settings and
-    initial weights, but not the script, so send that to the members yourself. For a table, give --target.
+    initial weights, and with --send-script also its code. For a table, give --target.
     """
     with without_collection():
         from p2pfl.commands.text.jobs import comparison_json, result_lines, series_json
@@ -219,6 +241,7 @@ def propose(
     from_set = settings_from(changes or ())  # These are the values of `--set`, not changes of the charter.
     settings = merged(given, from_set)
     tell = _say_on_stderr if as_json else say
+    must_ask = _must_ask(script_from, send_script=send_script, yes=yes, as_json=as_json)
     with without_collection():
         job = Consortium(folder).propose(
             file,
@@ -230,11 +253,14 @@ def propose(
             continues=continues,
             options=settings_from(option or (), "--option"),
             tell=tell,
-            confirm=partial(_allow_command, tell),
+            confirm=partial(_confirm, tell, must_ask=must_ask),
             settings=settings,
             like=like,
             survey=survey,
             unfinished=unfinished,
+            send_script=script_from or send_script,
+            with_files=with_files or (),
+            send_arguments=send_arguments,
         )
         _show(job, tell, as_json=as_json)
     if wait and len(series := job.series()) > 1:
@@ -258,12 +284,23 @@ def propose(
         emit(job.view().to_json() | {"judgment": job.judgment().to_json()} | results)
 
 
-def _allow_command(tell: Callable[[str], None], job: "OwnJob[Any]", checked: "Checked") -> None:
+def _must_ask(script_from: Path | None, *, send_script: bool | None, yes: bool, as_json: bool) -> bool:
+    """Return whether the proposer has yet to confirm a script's files."""
+    if script_from is not None and send_script is False:
+        raise InvalidConfig("--script-from sends a script; remove it, or --no-send-script")
+    must_ask = bool(script_from or send_script) and not yes
+    if must_ask and as_json:
+        raise InvalidConfig("with --json, nobody can confirm the script's files; add --yes")
+    return must_ask
+
+
+def _confirm(tell: Callable[[str], None], job: "OwnJob[Any]", checked: "Checked", *, must_ask: bool) -> None:
     """Show the check of the data. Let `p2pfl run --follow` start the script, since a proposal is an approval."""
     from p2pfl.node.consortium.client import confirm_without_asking
     from p2pfl.node.consortium.followed_commands import allow_for_draft, followed_command
 
     confirm_without_asking(tell)(job, checked)
+    ask("send these files?", yes=not must_ask)
     allow_for_draft(job, followed_command(job.home, job.charter, job.dataset.name))
 
 
@@ -331,6 +368,33 @@ def jobs(
         say_all(describe_job(handle, with_terms=not wait))
     if wait and handle.view().state != "done":
         raise typer.Exit(1)
+
+
+@consortium_app.command(epilog="Next: p2pfl approve, or p2pfl refuse.")
+def code(
+    folder: Folder,
+    job: JobId,
+    *,
+    whole: Annotated[bool, typer.Option("--all", help="Show all lines, also those that you have approved.")] = False,
+    out: Annotated[
+        Path | None, typer.Option("--out", metavar="FOLDER", help="Write the files into this new folder instead.")
+    ] = None,
+) -> None:
+    """Show the script that a job carries, or what differs from the last one that you approved from its proposer.
+
+    Nothing of it is run. A character that is invisible or reorders text is shown by its code point.
+    """
+    from p2pfl.commands.text.code import code_lines
+    from p2pfl.node.consortium.client import Consortium
+
+    handle = arrived_job(Consortium(folder), job)
+    if (carried := handle.code()) is None:
+        raise InvalidConfig(f"job {handle.id[:8]} carries no script; p2pfl jobs names any other code that it has")
+    if out is None:
+        say_all(code_lines(carried, whole=whole))
+    else:
+        carried.write(out)
+        say(f"wrote the files into {quoted(out)}; the job starts python {carried.script.start}")
 
 
 def _only_open_job(consortium: "Consortium") -> str:

@@ -3,12 +3,14 @@
 import os
 import shlex
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from p2pfl.commands.common import SUITES_HELP, Changes, ParameterOptions, TopologyOption, refuse_options, say
 from p2pfl.core.errors import InvalidConfig, RoundFailed
@@ -43,6 +45,8 @@ Allowed = Annotated[
 ]
 USUAL_PEERS = 4
 USUAL_ROUNDS = 10
+_JOB_SCRIPT = "{job.script}"
+"""`p2pfl.script.runner.JOB_SCRIPT`, whose import would slow down every command."""
 MAX_PEERS = 32
 """Each peer of a trial is two processes, each with the model."""
 _STANDING_NOTES = ("algorithm", "took part", "metrics")
@@ -63,10 +67,25 @@ _OF_TRIALS = (
 )
 
 
-@run_app.command(epilog="Next: after a trial, p2pfl propose FOLDER --like TRIAL. After a job, p2pfl export.")
+class _RunCommand(TyperCommand):
+    """Notes how many words follow `--`. The parser drops that mark, and would take the first of them for SCRIPT."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta["arguments"] = len(args) - args.index("--") - 1 if "--" in args else 0
+        return super().parse_args(ctx, args)
+
+
+@run_app.command(
+    cls=_RunCommand, epilog="Next: after a trial, p2pfl propose FOLDER --like TRIAL. After a job, p2pfl export."
+)
 def run(
     context: typer.Context,
-    target: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="A Python file that calls p2pfl.join.")] = None,
+    target: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="SCRIPT", help="A Python file that calls p2pfl.join. Default with --config: the job's own script."
+        ),
+    ] = None,
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="The script's own arguments.")
     ] = None,
@@ -163,13 +182,15 @@ def run(
     local-only, federated and centralized training. For that comparison, the script must train on
     p2pfl.partition(dataset), and pass evaluate= to p2pfl.join. With --sites, there is no centralized run.
 
-    With --config, the script trains on your own data, in a job that you have approved.
+    With --config, the script trains on your own data, in a job that you have approved. Without SCRIPT, the script
+    that the job carries is started with your arguments, in which {job.code} names the folder of its files.
     """
     _allow(allowed)
     if not follow:
         refuse_options(context, ("dataset", "command"), "applies only with --follow")
     if config is not None:
         refuse_options(context, _OF_TRIALS, "applies only to a trial, and with --config the job has the settings")
+        target, arguments = _or_job_script(context, target, arguments or [])
         if follow:
             refuse_options(context, ("job", "alone", "rounds", "folder", "yes"), "does not apply with --follow")
             _follow(config, dataset, target, arguments or (), command=command, is_module=module)
@@ -184,7 +205,7 @@ def run(
         _run_as_member(script, arguments or (), config, environment)
         return
     refuse_options(context, ("job", "alone", "follow", "yes"), "applies only with --config FOLDER")
-    script = script_named(target, is_module=module)
+    script = script_named(None if target == _JOB_SCRIPT else target, is_module=module)
     with without_collection():
         from p2pfl.core.settings import merged, settings_from
         from p2pfl.core.terms.series import combinations, grid_from
@@ -211,7 +232,7 @@ def run(
     settings = TrialSettings(
         script,
         terms,
-        arguments or (),
+        _for_trial(script, arguments or ()),
         peers,
         alpha,
         seed,
@@ -227,8 +248,17 @@ def run(
     if len(variants) > 1:
         _run_trials(context, settings, grid, folder)
     else:
-        result, folder = _run_trial(settings, folder, debug=bool(context.obj))
+        result, folder = _run_and_store(context, settings, folder)
         _show(context, result, folder, settings)
+
+
+def _or_job_script(context: typer.Context, target: str | None, arguments: list[str]) -> tuple[str | None, list[str]]:
+    """Return SCRIPT and its arguments. If nothing before `--` names what to start, it is the job's own script."""
+    if context.params["module"] or context.params["command"] is not None:
+        return target, arguments
+    if target is None:
+        return _JOB_SCRIPT, arguments
+    return (_JOB_SCRIPT, [target, *arguments]) if context.meta["arguments"] > len(arguments) else (target, arguments)
 
 
 def _allow(kinds: list[str] | None) -> None:
@@ -260,6 +290,8 @@ def _follow(
 
 
 def script_named(name: str | None, *, is_module: bool) -> "Script":
+    if name == _JOB_SCRIPT:
+        return name
     if name is None:
         raise InvalidConfig("SCRIPT is missing; name your training script, as in p2pfl run train.py")
     return _module_named(name) if is_module else _file_named(name)
@@ -282,6 +314,14 @@ def _module_named(name: str) -> str:
     return name
 
 
+def _for_trial(script: "Script", arguments: Sequence[str]) -> list[str]:
+    """Return the arguments with the script's folder for `{job.code}`, so that members can type the same."""
+    from p2pfl.script.arguments import JOB_CODE
+    from p2pfl.script.runner import folder_of
+
+    return [each.replace(JOB_CODE, str(folder_of(script))) for each in arguments]
+
+
 def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
     refuse_options(context, ("peers", "alpha"), "applies only to partitions, and with --sites each has its own data")
     names = tuple(name.strip() for name in sites.split(",") if name.strip())
@@ -291,6 +331,10 @@ def _site_names(context: typer.Context, sites: str) -> tuple[str, ...]:
             "as in north,south,east"
         )
     return names
+
+
+def _script_text(script: "Script") -> str:
+    return "the job's script" if script == _JOB_SCRIPT else quoted(script)
 
 
 def _environment_of_member(script: "Script", config: Path, job: str | None, *, yes: bool) -> dict[str, str]:
@@ -303,7 +347,7 @@ def _environment_of_member(script: "Script", config: Path, job: str | None, *, y
     consortium = Consortium(config)
     job_id = waiting_job(config) if job is None else arrived_job(consortium, job).id
     training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
-    typer.echo(f"running {quoted(script)} as {consortium.name}, for {training}", err=True)
+    typer.echo(f"running {_script_text(script)} as {consortium.name}, for {training}", err=True)
     consent = {YES: "1"} if yes else {}
     return {FOLDER: str(config.absolute()), JOB: job_id or ""} | seed_variable(consortium, job_id) | consent
 
@@ -314,6 +358,7 @@ def _environment_alone(
     from p2pfl.commands.job_common import arrived_job
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.disk.new_folder import empty_folder
+    from p2pfl.script.launch.carried import start_of
     from p2pfl.script.launch.job_run import seed_variable
     from p2pfl.script.links.alone.plan import plan_for
     from p2pfl.script.links.job_choice import job_to_try
@@ -321,11 +366,12 @@ def _environment_alone(
 
     consortium = Consortium(config)
     job_id = job_to_try(config) if job is None else arrived_job(consortium, job).id
+    start_of(None if job_id is None else consortium.job(job_id), script, ())  # A refusal must leave no folder.
     plan = plan_for(consortium, job_id, rounds)
     seed = seed_variable(consortium, job_id, stores=False)  # `--alone` only reads the member's folder.
     folder = empty_folder(wanted, Path("runs", f"{consortium.name}-alone"))
     training = "the charter's training" if job_id is None else f"job {job_id[:8]}"
-    typer.echo(f"running {quoted(script)} as {consortium.name} alone, with the settings of {training}", err=True)
+    typer.echo(f"running {_script_text(script)} as {consortium.name} alone, with the settings of {training}", err=True)
     return {FOLDER: str(config.absolute()), JOB: job_id or ""} | plan.save(folder) | seed
 
 
@@ -336,14 +382,16 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.node.consortium.script_client import LastingConsortium
     from p2pfl.node.consortium.script_runs import note_start_by_hand
     from p2pfl.script.arguments import filled
+    from p2pfl.script.launch.carried import start_of
     from p2pfl.script.launch.job_run import remaining, run_job
     from p2pfl.script.launch.series_run import run_series
     from p2pfl.script.links.job_choice import parameters_of
     from p2pfl.script.role import ALONE, JOB, OUTPUT
 
     output = Path(environment.get(OUTPUT, Path.cwd()))
-    if environment[JOB] and ALONE not in environment:
-        job = LastingConsortium(config).job(environment[JOB])
+    job = LastingConsortium(config).job(environment[JOB]) if environment[JOB] else None
+    start = start_of(job, script, arguments)
+    if job is not None and ALONE not in environment:
         if followed := note_start_by_hand(job.consortium.file, job.consortium.file.find(job.id)):
             say(f"the output folder is the follower's, {quoted(followed)}; no notification will deploy its files")
         is_in_series = getattr(job.terms().charter, "series", None) is not None
@@ -364,8 +412,8 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
         if followed or is_in_series:  # The job has a folder of its own, which gets its result.
             code = run_job(config, job, script, arguments, say, output=followed).code
             raise typer.Exit(1 if code is None or code < 0 else code)
-    words, of_parameters = filled(arguments, parameters_of(config, environment[JOB] or None), output)
-    _become_script(script, words, environment | of_parameters)
+    words, of_parameters = filled(arguments, parameters_of(config, environment[JOB] or None), output, start.code)
+    _become_script(start.script, words, environment | of_parameters | start.environment)
 
 
 def _become_script(script: "Script", arguments: Sequence[str], environment: dict[str, str]) -> None:
@@ -385,9 +433,11 @@ def _run_trials(context: typer.Context, settings: "TrialSettings", grid: dict[st
     from p2pfl.node.disk.inputs_file import trial_lists, write_trial_lists
     from p2pfl.node.disk.store import link
     from p2pfl.node.disk.trial_files import JOB_FILE, START_FILE, read_hints, write_hints
+    from p2pfl.trial.code import store_code
     from p2pfl.trial.folder import trial_folder
     from p2pfl.trial.report import series_lines
 
+    began = time.time()
     results = {}
     remarks = []
     updates: list[TrialUpdate] = []
@@ -396,8 +446,8 @@ def _run_trials(context: typer.Context, settings: "TrialSettings", grid: dict[st
             name = f"{number}: {parameters_text(variant)}"
             say(f"trial {name}")
             try:
-                results[name], last = _run_trial(
-                    replace(settings, parameters=variant), folder / str(number), debug=bool(context.obj)
+                results[name], last = _run_and_store(
+                    context, replace(settings, parameters=variant), folder / str(number)
                 )
             except RoundFailed as error:  # Divergence can crash a baseline, whose updates no peer refuses.
                 remarks.append(f"trial {name} failed: {error}")
@@ -416,8 +466,19 @@ def _run_trials(context: typer.Context, settings: "TrialSettings", grid: dict[st
         if lists := trial_lists(last):
             write_trial_lists(folder, lists)
         write_hints(folder, HintTerms(names=read_hints(last).names, updates=tuple(updates)))
+        store_code(folder, settings.script, context.params["arguments"] or (), began)
     say("")
     _show_next(context, folder, settings, min((result.objection for result in results.values()), key=len))
+
+
+def _run_and_store(context: typer.Context, settings: "TrialSettings", wanted: Path | None) -> tuple["Result", Path]:
+    """Run a trial, and store its code with the arguments as they were typed."""
+    began = time.time()
+    result, folder = _run_trial(settings, wanted, debug=bool(context.obj))
+    from p2pfl.trial.code import store_code
+
+    store_code(folder, settings.script, context.params["arguments"] or (), began)
+    return result, folder
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
@@ -502,9 +563,9 @@ def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
 
 
 def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", objection: str) -> None:
+    from p2pfl.core.script_pack import SCRIPT_FILE
     from p2pfl.node.disk.inputs_file import trial_lists
     from p2pfl.node.disk.trial_files import TrialCommand, write_command
-    from p2pfl.script.arguments import numbers_in
 
     can_survey = bool(trial_lists(folder)) and "privacy" not in settings.sections()
     if can_survey:
@@ -518,7 +579,5 @@ def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", 
         say(f"if members may have other classes or categories, first: {survey}")
     weighted = " --weighted MAX" if settings.weighted else ""
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
-    if numbers := numbers_in(settings.arguments):
-        options = " ".join(f"--param {name}={text}" for name, text in numbers.items())
-        say(f"  To set the script's arguments for all members, add any of: {options}")
-        say(f"  Each member then writes {{param.{next(iter(numbers))}}} in place of the value on its command line.")
+    if (folder / SCRIPT_FILE).exists():
+        say("  Add --send-script, and the job carries the code that this trial ran, for each member to approve.")

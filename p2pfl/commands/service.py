@@ -146,7 +146,11 @@ def install(
     with_page: Annotated[bool, typer.Option("--page", help="With --serve: also serve the web UI.")] = False,
     follow: Annotated[
         str | None,
-        typer.Option(metavar="SCRIPT", help="Write a second unit, for p2pfl run SCRIPT --follow in this directory."),
+        typer.Option(
+            metavar="SCRIPT",
+            help="Write a second unit, for p2pfl run SCRIPT --follow in this directory. {job.script} stands for the "
+            "script that each job carries.",
+        ),
     ] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="With --follow: SCRIPT is a module.")] = False,
     dataset: FollowedDataset = None,
@@ -219,6 +223,7 @@ def _install_follower(
     from p2pfl.node.consortium.followed_commands import dataset_to_follow
     from p2pfl.node.consortium.ledger_file import LedgerFile
     from p2pfl.script.launch.follow import command_text, command_words
+    from p2pfl.script.runner import JOB_SCRIPT
 
     shown = command_text(script, arguments if command is None else command_words(command))
     dataset = dataset_to_follow(LedgerFile(home), dataset)
@@ -229,7 +234,7 @@ def _install_follower(
         words = ["run", *options, "--command", shlex.join(command_words(command))]
     else:
         target = [str(script.absolute())] if isinstance(script, Path) else ["-m", str(script)]
-        words = ["run", *target, *options, "--", *arguments]
+        words = ["run", *([] if script == JOB_SCRIPT else target), *options, "--", *arguments]
     _require_systemd(words, output)
     is_system = os.geteuid() == 0
     text = FOLLOW_UNIT.format(

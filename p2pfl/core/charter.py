@@ -15,6 +15,7 @@ from p2pfl.core.features import MOMENTS, TRAINED_ONLY
 from p2pfl.core.fitted_noise import fitted_budget
 from p2pfl.core.privacy import Budget
 from p2pfl.core.privacy_account import Charge, epsilon_spent
+from p2pfl.core.script_pack import ScriptTerms
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
     LARGE,
@@ -47,6 +48,7 @@ class Charter(BaseCharter):
 
     Attributes:
         parameters: the values of `--param`, which each member's script must receive.
+        script: names the script that the job carries; None if each member brings its own.
     """
 
     task: TaskTerms
@@ -60,6 +62,7 @@ class Charter(BaseCharter):
     parameters: Parameters | None = None
     series: SeriesTerms | None = None
     hints: HintTerms | None = None
+    script: ScriptTerms | None = None
 
     @field_validator("parameters", mode="before")
     @classmethod

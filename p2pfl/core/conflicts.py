@@ -59,6 +59,7 @@ CONFLICTS = (
     Conflict(f.PARAMETERS, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove it, and change a task's settings with --set"),
     Conflict(f.INPUTS, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove it, and list the columns in task.table"),
     Conflict(f.HINTS, f.NO_SCRIPT, _SCRIPTS_ONLY),
+    Conflict(f.SENT_SCRIPT, f.NO_SCRIPT, _SCRIPTS_ONLY),
     Conflict(f.SHARING, f.NO_SCRIPT, _SCRIPTS_ONLY, step="remove them, or use `p2pfl study`"),
     Conflict(f.COHORTS, f.GRAPH, _NO_GROUPS),
     Conflict(f.COMBINED_GROUPS, f.GRAPH, _NO_GROUPS),

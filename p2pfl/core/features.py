@@ -75,6 +75,7 @@ SUMMED_SCALES = Feature(
 PARAMETERS = _key("--param", lambda job: job.parameters is not None)
 INPUTS = _key("model.inputs", lambda job: hasattr(job, "model") and job.model.inputs)  # A sketch has no model.
 HINTS = Feature("with hints", lambda job: getattr(job, "hints", None), "set hints to false")  # A sketch has none.
+SENT_SCRIPT = _key("--send-script", lambda job: getattr(job, "script", None))
 CONTRIBUTIONS = _key("contributions", lambda job: job.contributions)
 
 # Training

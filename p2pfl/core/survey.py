@@ -12,6 +12,7 @@ from pydantic import Field, ValidationError, field_validator
 from p2pfl.core.base_charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import MAX_CATEGORIES, MAX_COLUMNS, Lists, Text
+from p2pfl.core.script_pack import ScriptTerms
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms.series import Parameters, checked_parameters
 from p2pfl.core.text import printable, size_text
@@ -62,10 +63,12 @@ class SurveyCharter(BaseCharter):
 
     Attributes:
         parameters: the trial's values of `--param`, without which its script may not start.
+        script: names the script that the survey carries; None if each member brings its own.
     """
 
     survey: SurveyTerms
     parameters: Parameters = Field(default_factory=dict)
+    script: ScriptTerms | None = None
 
     _check_parameters = field_validator("parameters", mode="before")(checked_parameters)
 

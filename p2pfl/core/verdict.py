@@ -10,6 +10,7 @@ NORM_BOUND = "training.clip_norm"
 """The setting of the weakness that no norm bound limits an update."""
 GUESSED_FORMAT = "Unless you declare your table's whole format, the guessed format is outside the bound."
 """A guess needs many rows, but one row can tip any threshold."""
+CARRIED_SCRIPT = "The job's script can send your rows to anybody, so read it first."
 
 
 class Verdict(StrEnum):

@@ -7,11 +7,12 @@ from decimal import Decimal
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.terms.series import NAME, Parameters, Value, is_value, value_from, value_text
+from p2pfl.core.terms.series import Parameters, Value, value_text
 
 PARAMETERS = "P2PFL_PARAMETERS"
 """The environment variable with `all` of the job's parameters, and those that are `in_arguments`, as JSON."""
-_PLACEHOLDER = re.compile(r"\{param\.([^{}]*)\}|\{job\.output\}")
+JOB_CODE = "{job.code}"
+_PLACEHOLDER = re.compile(r"\{param\.([^{}]*)\}|\{job\.(?:output|code)\}")
 
 
 def named_in(arguments: Sequence[str], parameters: Parameters) -> Parameters:
@@ -23,11 +24,18 @@ def named_in(arguments: Sequence[str], parameters: Parameters) -> Parameters:
     return {name: parameters[name] for name in names}
 
 
-def filled(arguments: Sequence[str], parameters: Parameters, output: Path) -> tuple[list[str], dict[str, str]]:
-    """Return the arguments without placeholders, and the script's environment variables. Raises as `named_in`."""
+def filled(
+    arguments: Sequence[str], parameters: Parameters, output: Path, code: Path | None = None
+) -> tuple[list[str], dict[str, str]]:
+    """Return the arguments without placeholders, and the script's environment variables. Raises as `named_in`.
+
+    Without the folder `code`, its placeholder stays.
+    """
     named = named_in(arguments, parameters)
 
     def text_for(match: re.Match[str]) -> str:
+        if match[0] == JOB_CODE:
+            return str(code or JOB_CODE)
         return str(output) if match[1] is None else _argument_text(named[match[1]])
 
     environment = {PARAMETERS: json.dumps({"all": parameters, "in_arguments": named})}
@@ -39,15 +47,3 @@ def _argument_text(value: Value) -> str:
     if value < 0 and "e" in text:  # argparse takes -1e-05 for an option, and -0.00001 for a value.
         return f"{value:.1f}" if value <= -1 else f"{Decimal(text):f}"
     return text
-
-
-def numbers_in(arguments: Sequence[str]) -> dict[str, str]:
-    """Return the arguments that could be parameters, by name: `--lr 0.1`, `--lr=0.1` and Hydra's `lr=0.1`."""
-    numbers = {}
-    for argument, following in zip(arguments, [*arguments[1:], ""], strict=False):
-        name, equals, text = argument.lstrip("-+").partition("=")
-        if not equals and argument.startswith("-"):
-            text = following
-        if NAME.fullmatch(name) and is_value(value_from(text)):
-            numbers[name] = text
-    return numbers

@@ -21,12 +21,14 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.imports import without_collection
 from p2pfl.script.libraries import import_leading, renew_multiprocessing
 from p2pfl.script.member_seed import seed_script
-from p2pfl.script.role import Role, own_role
+from p2pfl.script.role import CODE, Role, own_role
 from p2pfl.script.trial.import_watch import ImportWatch
 from p2pfl.script.workers import watch_workers
 
 Script = Path | str
-"""A file, or the name of a module."""
+"""A file, the name of a module, or `JOB_SCRIPT`."""
+JOB_SCRIPT = "{job.script}"
+"""Stands for the script that each job carries."""
 LAUNCHER = "P2PFL_LAUNCHER"
 """The environment variable with the id of the process that runs job after job. The script ends with that."""
 ERROR_FILE = "P2PFL_ERROR_FILE"
@@ -42,6 +44,11 @@ def command_for(script: Script, arguments: Sequence[str]) -> list[str]:
     return [sys.executable, "-P", "-m", "p2pfl.script.runner", target, *arguments]
 
 
+def folder_of(script: Script) -> Path:
+    """Return the folder in which Python looks for a script's local modules."""
+    return script.resolve().parent if isinstance(script, Path) else Path.cwd()
+
+
 def with_hash_seed(environment: Mapping[str, str]) -> dict[str, str]:
     """Return a script's environment, in which a set of classes or files has one order in trials and at all members."""
     return {**environment, "PYTHONHASHSEED": environment.get("PYTHONHASHSEED") or "0"}
@@ -50,12 +57,11 @@ def with_hash_seed(environment: Mapping[str, str]) -> dict[str, str]:
 def _main() -> None:
     del sys.argv[0]
     script = sys.argv[0]
-    is_file = Path(script).is_absolute()
-    folder = str(Path(script).resolve().parent if is_file else Path.cwd())
+    file = Path(script) if Path(script).is_absolute() else None
+    folder = os.environ.get(CODE) or str(folder_of(file or script))
     role = own_role()
     sys.excepthook = partial(_report, role)
     atexit.register(gc.unfreeze)  # A frozen library may hold a file of the script, which only a collection closes.
-    file = Path(script) if is_file else None
     if role is None:
         _prepare_member(folder, file)
     else:
@@ -98,6 +104,7 @@ def _prepare_copy(role: Role, folder: str, file: Path | None) -> None:
     """Make this process a trial's copy. In the fork server, this returns once in each fork."""
     from p2pfl.script.mistakes.written_files import report_to_launcher  # noqa: PLC0415 - only trials need it
     from p2pfl.script.trial.fork_server import ForkServer  # noqa: PLC0415 - imports numpy
+    from p2pfl.script.trial.imported import note_at_exit  # noqa: PLC0415
     from p2pfl.script.trial.seeding import seed_generators, seeding_torch  # noqa: PLC0415
 
     # With unequal seeds, `random_split` would put one copy's test examples into another's training data.
@@ -113,6 +120,7 @@ def _prepare_copy(role: Role, folder: str, file: Path | None) -> None:
         ImportWatch(role)
     threading.Thread(target=_end_with, args=(role.launcher,), daemon=True).start()
     report_to_launcher(role)
+    note_at_exit(role)
 
 
 def _verify_exists(module: str) -> None:
@@ -125,6 +133,8 @@ def _verify_exists(module: str) -> None:
         spec = None
     if spec is None:
         raise InvalidConfig(f"-m {module}: there is no such module; start p2pfl run where python -m {module} works")
+    if (code := os.environ.get(CODE)) and not Path(spec.origin or "").is_relative_to(code):
+        raise InvalidConfig(f"-m {module}: an installed module has the name of the job's script; have that renamed")
 
 
 def _end_with(launcher: int) -> None:

@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Approve, End, Sign
+from p2pfl.core.script_pack import SCRIPT_FILE
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.results import agreeing_members
@@ -30,6 +31,7 @@ from p2pfl.node.consortium.retry_command import command_to_go_on
 from p2pfl.node.consortium.script_news import is_told_of
 from p2pfl.node.consortium.series import approval_facts, metric_columns, unanswered
 from p2pfl.node.consortium.views import JobView
+from p2pfl.node.jobs.carried_script import script_of
 from p2pfl.node.jobs.kind import Fact, Family, Job, family_of, kind_named
 from p2pfl.web import content, outcomes
 from p2pfl.web.approval import earlier_options
@@ -37,6 +39,7 @@ from p2pfl.web.families import page_of
 from p2pfl.web.fields import Field
 from p2pfl.web.graph import Graph, graph_of
 from p2pfl.web.model_origin import with_origin
+from p2pfl.web.script_card import ARCHIVE, ScriptCard, archive_of, script_card
 from p2pfl.web.terms import Sheet, sheet_of
 from p2pfl.web.verdict import PlainVerdict
 from p2pfl.web.visit import NO_SUCH_PAGE, Visit
@@ -58,6 +61,7 @@ class Details:
         graph: who gossips with whom; None if the job has no graph.
         proposed: the proposal's files that people can read, by name.
         code: the lines of the proposer's code, by the file's name; None for a file that is too long.
+        carried: the script that the job carries, if any.
         helps_to_score: whether the job has trained a vertical model, and this member's peer still answers the label
             holder, which scores people with that model.
         outcome: the job's result, or its progress.
@@ -83,6 +87,7 @@ class Details:
     graph: Graph | None = None
     proposed: dict[str, Path] = field(default_factory=dict)
     code: dict[str, list[str] | None] = field(default_factory=dict)
+    carried: ScriptCard | None = None
     helps_to_score: bool = False
     outcome: outcomes.Outcome | None = None
     fields: tuple[Field, ...] = ()
@@ -182,6 +187,9 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     details.can_repeat = page.can_repeat(terms, me)
     details.proposed = content.proposed_files(terms)
     details.code = content.code_of(terms)
+    if (terms.files / SCRIPT_FILE).exists():  # Until it is here, the page has no form.
+        unread = "new" if view.waits_for_you else ""
+        details.carried = script_card(visit.consortium.file, terms, "all" if visit.get("code") else unread)
     if terms.continues is not None and visit.consortium.file.ledger.job(terms.continues) is not None:
         details.continued = terms.continues
     if view.state.is_open or view.members:
@@ -255,6 +263,8 @@ def offered_file(visit: Visit, job: JobHandle, name: str) -> outcomes.Download:
     proposed = content.proposed_files(content.terms_of(job))
     if name in proposed:
         return proposed[name]
+    if name == ARCHIVE and (script := script_of(content.terms_of(job))) is not None:
+        return partial(archive_of, script)
     # The error about a missing result has the job's problem, which may quote data.
     files = {} if job.view().result is None else _outcome(visit, job).files
     if name not in files:

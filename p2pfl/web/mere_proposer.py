@@ -18,6 +18,7 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.core.settings import merged, without_none
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
+from p2pfl.node.jobs.carried_script import script_terms
 from p2pfl.node.jobs.kind import Checked, OwnJob, judgment_of, kind_named
 from p2pfl.tables.notes import Note
 from p2pfl.web import content
@@ -112,6 +113,8 @@ def verify_job(job: OwnJob[Any], checked: Checked) -> None:
     if judgment.verdict is Verdict.PEOPLE or judgment.weaker or checked.warnings or has_consent:
         why = "This job can leak individual records, has weaker protection, or came with a warning"
         raise NotAllowed(f"{why}; {BOTH_ROLES}")
+    if script_terms(job.charter) is not None:  # A proposal is an approval, and an approver may have left that job.
+        raise NotAllowed(f"This job carries a script; {BOTH_ROLES}")
     # Noise bounds what one training shows. Without a total budget, many trainings together could show anything.
     if judgment.verdict is Verdict.BOUNDED and job.dataset.limits.epsilon is None:
         raise NotAllowed(f"This is a training job, and the dataset has no privacy budget; {BOTH_ROLES}")

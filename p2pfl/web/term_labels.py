@@ -80,6 +80,7 @@ LABELS = {
     "shared.every": "Rounds between shared metrics",
     "shared.totals": "Hash of the earlier totals",
     "series": "Series",
+    "script.sha256": "Hash of the job's script",
     "hints.names": "Hashes of the script's classes and columns",
     "hints.updates": "Size of an update in the trial",
     # a survey

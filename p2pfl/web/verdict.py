@@ -138,5 +138,5 @@ def training_verdict(job: Job[Charter]) -> PlainVerdict:
 
 
 def has_own_code(job: Job[Any]) -> bool:
-    """Return whether the job is a training with the proposer's Python code, as its task or its algorithm."""
-    return isinstance(job.charter, Charter) and bool(code_files(job.charter))
+    """Return whether the job is a training with the proposer's Python code, as its task, algorithm or script."""
+    return isinstance(job.charter, Charter) and bool(code_files(job.charter) or job.charter.script)

@@ -14,6 +14,7 @@ COMMANDS = [
     ["init"],
     *([name] for name in ("invite", "join", "sign", "change")),
     *([name] for name in ("serve", "propose", "jobs", "approve", "refuse", "withdraw", "start", "ledger", "verify")),
+    ["code"],
     ["run"],
     ["page"],
     ["clean"],

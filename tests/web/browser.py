@@ -94,7 +94,7 @@ class Browser:
             sent.append(message)
 
         trio.run(self.app, scope, receive, send)
-        text = b"".join(each.get("body", b"") for each in sent).decode()
+        text = b"".join(each.get("body", b"") for each in sent).decode(errors="surrogateescape")
         return Reply(sent[0]["status"], {key.decode(): value.decode() for key, value in sent[0]["headers"]}, text)
 
     def enter_as(self, name, *roles):

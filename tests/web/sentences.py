@@ -30,6 +30,7 @@ SHOWN = {
     """,
     "terms": """
         core/algorithm_traits.py core/charter.py core/table_terms.py core/terms/*.py node/charter/*.py
+        core/script_pack.py node/disk/script_files.py
         gossip/consortium/limits.py gossip/group/feasibility.py learning/tasks/tabular.py node/disk/charter_check.py
         node/disk/data_digests.py node/disk/kept_answers.py node/disk/model_comparison.py node/disk/table_warnings.py
     """,
@@ -51,12 +52,15 @@ ELSEWHERE = {
         lapsed_jobs ledger_versions like_trial metrics neighbors process scheduler socket_lane stream_router
         client:__repr__ client:wait client:_await_comparison client:_require_done client:result client:_why_no_result
         comparison_state:lines comparison_state:comparison_state script_runs:blocking_jobs
+        client:_script_to_send job_script:approved_script
     """,
     "node/charter": """
         change change_exchange change_record change_watcher draft_exchange draft_server draft_store drafts meeting
         membership moves protocol script_start signing
     """,
-    "node/disk": "model_comparison:lines model_comparison:warning_about_global",
+    "node/disk": """
+        model_comparison:lines model_comparison:warning_about_global script_files:write_out script_files:prepare_start
+    """,
     "models/personal": "blend files table_models",
     "node/jobs": "kind:open_model kind:report",
     "node/jobs/survey": "files run job:describe",

@@ -37,10 +37,11 @@ from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.own_statistics import export_option
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
+from p2pfl.node.jobs.carried_script import script_terms
 from p2pfl.node.jobs.forwarders import forwarder_facts
 from p2pfl.node.jobs.kind import Fact, Family, OwnJob, family_of, judgment_of
 from p2pfl.node.jobs.training.forwarded_traffic import forwarded_traffic
-from p2pfl.node.monitoring.advice import script_step
+from p2pfl.node.monitoring.advice import run_command, script_step
 
 ENDED_SHOWN = 20
 """How many of the jobs that have ended are listed without `--all`."""
@@ -69,7 +70,9 @@ def command_lines(job: JobHandle, command: str, dataset: str | None = None) -> l
     """Return how a job's script starts: with this command of `p2pfl run --follow`, or by hand if that is empty."""
     if not command:
         charter = job.terms(dataset).charter
-        start = f"once it is approved, run: p2pfl run SCRIPT --config {quoted(job.consortium.file.home.path)}"
+        start = f"once it is approved, run: {run_command(job.consortium.file.home.path, job.id)}"
+        if script_terms(charter) is not None:
+            return [f"{start} --job {job.id[:SHORT]} -- YOUR-ARGUMENTS"]
         if isinstance(charter, SurveyCharter):
             return [f"{start} --job {job.id[:SHORT]}"]
         return [start] if isinstance(charter, Charter) and charter.is_script else []
@@ -304,7 +307,7 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
         ahead = f"wait, or see what holds it up: p2pfl jobs {folder} {view.queued_behind[:SHORT]}"
         return blocking_jobs(job.consortium.file).get(view.id, ahead if view.queued_behind else None)
     if view.script_failure:
-        return f"let your script save the final model: p2pfl run SCRIPT --config {folder} --job {short_id}"
+        return f"let your script save the final model: {script_step(str(job.consortium.file.home.path), short_id)}"
     if needs_start_by_hand(job.consortium.file.home, view):
         return script_step(str(job.consortium.file.home.path), short_id)
     has_enough_approvals = len(view.approved) >= view.min_members

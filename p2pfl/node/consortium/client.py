@@ -12,11 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import TERMS_FILE, Approve, End
+from p2pfl.core.script_pack import ScriptPack
 from p2pfl.core.settings import Settings, merged, parse_toml, validate
 from p2pfl.core.terms import Names
 from p2pfl.core.text import printable
@@ -47,6 +48,7 @@ from p2pfl.node.consortium.job_objects import (
     unfinished_advice,
 )
 from p2pfl.node.consortium.job_proposal import JobRequest, propose
+from p2pfl.node.consortium.job_script import JobCode, code_of
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.like_trial import names_trial, settings_like, survey_like
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
@@ -64,6 +66,7 @@ from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.disk.trial_files import read_command
+from p2pfl.node.disk.trial_script import script_of_trial
 from p2pfl.node.jobs.kind import Checked, Family, Job, Kind, OwnJob, Summary, family_of, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.ending import model_warning
@@ -250,6 +253,9 @@ class Consortium:
         like: str | os.PathLike[str] | JobHandle | None = None,
         unfinished: bool = False,
         survey: bool = False,
+        send_script: bool | str | os.PathLike[str] | None = None,
+        with_files: Sequence[str | os.PathLike[str]] = (),
+        send_arguments: bool = False,
         **keys: Any,
     ) -> JobHandle:
         """Propose a job, and approve it for this member.
@@ -271,6 +277,10 @@ class Consortium:
             unfinished: let `continues` be a training job that failed or that you left; its last average is taken.
             survey: with a trial in `like`, train nothing, but find the union of the members' classes and categories.
                 `JobHandle.result` then has them by the names of their lists. Its only keys are `size` and `lists`.
+            send_script: True sends the code that the trial in `like` has run, and a trial's folder sends that one's.
+                None keeps the script of an earlier job in `like` or `continues`, and False drops it.
+            with_files: further files of text to send with the script, such as a configuration.
+            send_arguments: whether the others are also shown the trial's arguments.
             **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
                 job on a table has record-level DP (DP-SGD) at `epsilon=3`; give another number, or `epsilon="none"`.
                 `weighted=50_000` weights members by their training examples, of which none has more than that.
@@ -288,19 +298,20 @@ class Consortium:
         arguments = keys | {key: value for key, value in named.items() if value is not None}
         length = None
         command = None
-        if isinstance(like, os.PathLike) or (isinstance(like, str) and names_trial(like)):
+        trial = Path(like) if isinstance(like, os.PathLike) or (isinstance(like, str) and names_trial(like)) else None
+        script = _script_to_send(trial, with_files, tell, send=send_script, send_arguments=send_arguments)
+        if trial is not None:
             if isinstance(job, str | os.PathLike):
                 raise InvalidConfig(f"--like {like} takes the place of {job}; remove one, and give changes with --set")
             changes = merged(merged(_values_of(job)[0], settings or {}), keys)
             if survey:
-                job = survey_like(Path(like), changes)
-                command = read_command(Path(like))
+                job = survey_like(trial, changes)
+                command = read_command(trial)
             else:
-                job = settings_like(
-                    Path(like), changes, self.file.charter.security, tell, is_continued=continues is not None
-                )
+                security, is_continued = self.file.charter.security, continues is not None
+                job = settings_like(trial, changes, security, tell, is_continued=is_continued, sends_code=bool(script))
                 if "parameters" not in changes:  # They may set the epochs.
-                    length = read_note(Path(like), Length)
+                    length = read_note(trial, Length)
             like = None
         elif survey:
             raise InvalidConfig("--survey takes the names of its lists from a trial; add --like and the trial's folder")
@@ -313,15 +324,35 @@ class Consortium:
             unfinished=unfinished,
             length=length,
             command=command,
+            script=script,
             options=options or {},
             **dict(common),
         )
         if like is not None:
-            original = self.file.find(like.id if isinstance(like, JobHandle) else like)
+            original = self.file.find(like.id if isinstance(like, JobHandle) else str(like))
             if "kind" in common.model_fields_set and common.kind != proposal_of(original).kind:
                 raise InvalidConfig("--like keeps the kind of job; remove it, or kind")
             request = _request_like(self.file, original, request)
         return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or confirm_without_asking(tell)))
+
+
+def _script_to_send(
+    trial: Path | None,
+    further: Sequence[str | os.PathLike[str]],
+    tell: Tell,
+    *,
+    send: bool | str | os.PathLike[str] | None,
+    send_arguments: bool,
+) -> ScriptPack | Literal[False] | None:
+    """Return `JobRequest.script` for the arguments of `Consortium.propose`."""
+    if send is None or send is False:
+        if further or send_arguments:
+            raise InvalidConfig("--with and --send-arguments go with a trial's script; add --send-script")
+        return send
+    if (source := trial if send is True else Path(send)) is None:
+        raise InvalidConfig("--send-script needs the trial that has run it; name that with --script-from TRIAL")
+    paths = [further] if isinstance(further, str | os.PathLike) else further
+    return script_of_trial(source, [Path(each) for each in paths], tell, with_arguments=send_arguments)
 
 
 def _write_audit_file(path: Path, text: bytes) -> Path:
@@ -396,6 +427,18 @@ class JobHandle:
     def summary(self) -> Summary:
         """Return the six lines: what the job reads, sends and reveals, its noise, its code, and who takes part."""
         return self.implementation.summary(self.terms())
+
+    def code(self) -> JobCode | None:
+        """Return the script that the job carries, to read, compare or write out; None if it carries none.
+
+        `script.files` has each file's bytes by its name, `files()` the lines that differ from the script that this
+        member last approved from the proposer, and `write(folder)` writes the files out. Nothing of it is run.
+
+        Raises:
+            InvalidConfig: it has not arrived, has changed, or is refused.
+        """
+        self.await_files(only_terms=False)
+        return code_of(self.consortium.file, self.terms())
 
     def judgment(self) -> Judgment:
         """Return the job's `verdict` with its `reason`, and in `weaker` each setting that weakens a protection."""

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import SERIES_FILE, TERMS_FILE, Entry, File, Propose
+from p2pfl.core.script_pack import ScriptPack
 from p2pfl.core.settings import validate
 from p2pfl.core.terms.series import Parameters, combinations
 from p2pfl.crypto.keyring import Signer
@@ -29,6 +30,7 @@ from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import finished_job, is_unfinished, open_job, with_own_part
+from p2pfl.node.consortium.job_script import with_script
 from p2pfl.node.consortium.lapsed_jobs import lapsed_parameters
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
@@ -64,6 +66,7 @@ class JobRequest:
         unfinished: whether `continues` may be a training that has failed.
         length: that of the proposer's script in a trial. It stays with the proposer.
         command: that of the trial from which a survey is proposed. It stays with the proposer, too.
+        script: the code to send; None for that of `like` or `continues`, if any; False for none.
     """
 
     kind: str
@@ -80,6 +83,7 @@ class JobRequest:
     unfinished: bool = False
     length: Length | None = None
     command: TrialCommand | None = None
+    script: ScriptPack | Literal[False] | None = None
 
 
 def propose(
@@ -209,6 +213,8 @@ def _drafts(
 ) -> dict[Path, Propose]:
     """Draft the terms once, and return a proposal for each variant of the parameters, by its temporary folder."""
     title, terms = _title_and_terms(file, request, kind_request)
+    earlier = kind_request.continues if request.like is None else open_job(file, file.find(request.like))
+    terms = with_script(terms, request.script, earlier, kind_request.files, kind_request.tell)
     inherited = terms.get("parameters", {})  # from `--like` or `--continue`
     if inherited and request.values.get("parameters") and terms.get("training", {}).get("clip_norm"):
         kind_request.tell("WARNING: training.clip_norm may not suit other parameters; choose it anew with --set")

@@ -40,6 +40,7 @@ def settings_like(
     tell: Callable[[str], None] = lambda _: None,
     *,
     is_continued: bool = False,
+    sends_code: bool = False,
 ) -> dict[str, Any]:
     """Return a trial's settings with these changes. They name its initial weights, never its trained ones.
 
@@ -49,6 +50,7 @@ def settings_like(
         security: the consortium's, which no job can change.
         tell: is called with what the job takes from the trial's measurements, and what it does not.
         is_continued: whether the job continues another. The trial then gives only its list of metrics.
+        sends_code: whether the job gets the trial's script.
 
     Raises:
         InvalidConfig: the folder is no trial's; the trial was weighted and the changes give no new bound; or they add
@@ -64,9 +66,12 @@ def settings_like(
     elif changes.get("share_metrics") is False:
         values["training"] = without_monitor(_table(values, "training"))
     if is_continued:
+        if sends_code and not asks_for_metrics:
+            return dict(changes)
         if not asks_for_metrics:
             raise InvalidConfig(
-                f"with --continue, --like {trial} gives only its metrics; add --share-metrics or --rounds 0"
+                f"with --continue, --like {trial} gives only its metrics or its script; add --share-metrics, "
+                "--rounds 0 or --send-script"
             )
         return merged({"shared": {"metrics": _table(values, "shared").get("metrics", {})}}, changes)
     if is_evaluation:

@@ -8,6 +8,7 @@ import tomlkit
 from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import INPUTS_FILE
+from p2pfl.core.script_pack import SCRIPT_FILE
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.crypto.identity import public_key
@@ -137,6 +138,8 @@ def files_of(draft: BaseCharter) -> dict[str, str]:
         files[TOTALS_FILE] = draft.shared.totals
     if draft.model.inputs is not None:
         files[INPUTS_FILE] = draft.model.inputs
+    if draft.script is not None:
+        files[SCRIPT_FILE] = draft.script.sha256
     return files
 
 

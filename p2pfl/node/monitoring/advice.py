@@ -4,9 +4,11 @@ from datetime import datetime
 from pathlib import Path
 
 from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.script_pack import SCRIPT_FILE
 from p2pfl.core.text import elapsed_text, quoted, round_text
 from p2pfl.core.trace import State
 from p2pfl.node.charter.draft_store import invited_step
+from p2pfl.node.disk.run_files import JOBS_FOLDER
 from p2pfl.node.monitoring.charter_status import CharterStatus, is_for_scripts, start_step
 from p2pfl.node.monitoring.member_status import RUNNING, Status
 from p2pfl.node.monitoring.status_file import Progress
@@ -58,10 +60,17 @@ def protection_step(folder: str) -> str:
     )
 
 
+def run_command(folder: Path | str, job: str) -> str:
+    """Return how the command begins that starts a job's script. It names none if the job carries its own."""
+    member = Path(folder) if Path(folder).is_dir() else Path(folder).parent
+    is_carried = any(member.glob(f"{JOBS_FOLDER}/{job}*/files/{SCRIPT_FILE}"))
+    return f"p2pfl run{'' if is_carried else ' SCRIPT'} --config {quoted(folder)}"
+
+
 def script_step(folder: str, job: str | None = None) -> str:
     """Return how to start the script that a job waits for, or else the charter's own training."""
     if job is not None:
-        return f"p2pfl run SCRIPT --config {quoted(folder)} --job {job}"
+        return f"{run_command(folder, job)} --job {job}"
     return f"start the script that calls p2pfl.join({folder!r}, model)"
 
 

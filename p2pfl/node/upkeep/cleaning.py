@@ -13,6 +13,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, End, Refuse
+from p2pfl.core.script_pack import SCRIPT_FILE
 from p2pfl.core.survey import VALUES_FILE
 from p2pfl.gossip.consortium.duties import next_duty
 from p2pfl.gossip.consortium.ledger import JobEntries
@@ -159,7 +160,7 @@ def removable(folder: JobFolder) -> Iterator[tuple[Path, str]]:
     if folder.files.is_symlink():  # It leads out of the job's folder, and must stay, since the terms are behind it.
         return
     for path in sorted(folder.files.glob("*")):
-        if path.name != TERMS_FILE and path.suffix != ".py":
+        if path.name not in (TERMS_FILE, SCRIPT_FILE) and path.suffix != ".py":
             yield path, PROPOSAL_FILES
 
 

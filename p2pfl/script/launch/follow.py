@@ -26,10 +26,11 @@ from p2pfl.node.disk.mistakes_file import forget_stops, last_stop
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.script.arguments import named_in
+from p2pfl.script.launch.carried import uses_job_code
 from p2pfl.script.launch.child_process import POLL_SECONDS
 from p2pfl.script.launch.job_run import Exit, output_path, remaining, run_job, verify_outputs
 from p2pfl.script.links.job_choice import needs_script
-from p2pfl.script.runner import Script
+from p2pfl.script.runner import JOB_SCRIPT, Script
 from p2pfl.script.stops import error_for
 
 ATTEMPTS = 3
@@ -58,7 +59,7 @@ def command_text(script: Script | None, arguments: Sequence[str]) -> str:
     """Return the command as approvers read it. Raises `InvalidConfig` if it cannot be shown as it is."""
     if script is not None:
         target = [str(script.absolute())] if isinstance(script, Path) else ["-m", script]
-        arguments = ["python", *target, *arguments]
+        arguments = ["python", *([JOB_SCRIPT] if script == JOB_SCRIPT else target), *arguments]
     text = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(arguments)}"
     if printable(text) != text:
         raise InvalidConfig("--follow: the command has a control character, which no approval can show; remove it")
@@ -167,6 +168,8 @@ class Follower:
             folder.note_passed_over("")
             try:
                 named_in(self._arguments, job.terms().charter.parameters or {})
+                if uses_job_code(self._script, self._arguments) and job.terms().charter.script is None:
+                    raise InvalidConfig("it carries no script, so run your own for it with p2pfl run SCRIPT")  # noqa: TRY301
             except InvalidConfig as error:
                 self._pass_over(job, str(error))
             else:

@@ -23,6 +23,7 @@ from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
 from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
+from p2pfl.script.launch.carried import start_of
 from p2pfl.script.launch.child_process import CannotStart, call
 from p2pfl.script.launch.result_file import complete_output
 from p2pfl.script.member_seed import SEED
@@ -133,7 +134,7 @@ def run_job(
     into `output`, by default the job's own folder.
 
     Raises:
-        InvalidConfig: the output folder or a temporary one cannot be written.
+        InvalidConfig: the output folder or a temporary one cannot be written, or `start_of` refuses the start.
         SystemExit: a signal has asked this process to stop. The script has got it too, and has ended.
     """
 
@@ -143,12 +144,13 @@ def run_job(
         return False
 
     charter = job.terms().charter
+    script, code, of_code = start_of(job, script, arguments)
     output = output or output_of(job)
     place = f", {charter.series.number} of {charter.series.size}" if charter.series else ""
     values = f": {parameters_text(charter.parameters)}" if charter.parameters else ""
     tell(f"job {job.id[:8]}{place}{values}; its output folder is {os.path.relpath(output)}")
-    words, environment = filled(arguments, charter.parameters or {}, output)
-    environment |= {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
+    words, environment = filled(arguments, charter.parameters or {}, output, code)
+    environment |= of_code | {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
     if script is None:
         ended = _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
     else:

@@ -25,6 +25,7 @@ from p2pfl.node.jobs.training.script.channel import Channel, connect
 from p2pfl.script.links.job_choice import is_for_scripts
 from p2pfl.script.links.survey_link import send_to_survey
 from p2pfl.script.links.transfer_lines import TransferLines
+from p2pfl.script.role import CODE
 
 POLL_SECONDS = 0.2
 CONNECT_SECONDS = 0.05
@@ -132,7 +133,8 @@ class JobPeer:
         script = quoted(os.path.relpath(sys.argv[0])) if is_own_process else "SCRIPT"
         arguments = " -- ARGUMENTS" if is_own_process and sys.argv[1:] else ""  # They may have secrets.
         folder = quoted(os.path.relpath(self._folder))
-        return f"p2pfl run {script} --config {folder} --job {self._job.id[:8]} --alone{arguments}"
+        run = "p2pfl run" if CODE in os.environ else f"p2pfl run {script}"
+        return f"{run} --config {folder} --job {self._job.id[:8]} --alone{arguments}"
 
     def close(self) -> None:
         """Leave the job's process running: it waits for the next script."""

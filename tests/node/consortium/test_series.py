@@ -29,7 +29,7 @@ from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.script import job_parameters
-from p2pfl.script.arguments import filled, numbers_in
+from p2pfl.script.arguments import filled
 from p2pfl.script.launch import job_run, result_file, series_run
 from p2pfl.trial.copies import ScriptFailed
 from p2pfl.trial.results import Result
@@ -202,7 +202,6 @@ def test_placeholders():
     assert words == ["lr=0.1", "true", "/o/m", "{a: 1}"]
     with pytest.raises(InvalidConfig, match="use one of lr"):
         filled(["{param.rate}"], {"lr": 0.1}, Path())
-    assert numbers_in(["--lr", "0.1", "--data", "x", "7", "opt.wd=0", "--tied"]) == {"lr": "0.1", "opt.wd": "0"}
 
 
 def test_a_script_needs_every_parameter_before_it_sums_or_joins(banks, trial, monkeypatch):
@@ -316,7 +315,8 @@ def test_trials_go_on_after_a_crash_and_can_be_proposed_as_a_series(banks, trial
 
     monkeypatch.setattr(run_command, "_run_trial", run_trial)
     said = p2pfl("run", __file__, "--param", "lr=1,9,2", "--run", tmp_path / "all", "--", "{param.lr}", "--wd", "0.1")
-    assert all(each in said for each in ("0.1250", "0.2500", "lr=9 failed: overflow", "--param wd=0.1"))
+    assert all(each in said for each in ("0.1250", "0.2500", "lr=9 failed: overflow"))
+    assert "--param wd" not in said
     job = banks["bank-a"].propose(like=tmp_path / "all")
     assert [row.parameters["lr"] for row in job.series_results()] == [1, 9, 2]
 

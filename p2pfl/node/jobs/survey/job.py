@@ -9,10 +9,11 @@ from p2pfl.core.inputs import Lists
 from p2pfl.core.settings import validate
 from p2pfl.core.survey import MAX_BYTES, VALUES_FILE, SurveyCharter, SurveyTerms
 from p2pfl.core.text import counted, quoted
-from p2pfl.core.verdict import Judgment
+from p2pfl.core.verdict import CARRIED_SCRIPT, Judgment
 from p2pfl.gossip.exact_sum.study import MAX_MEMBERS
 from p2pfl.gossip.round.rules import MIN_MASKED
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
+from p2pfl.node.jobs.carried_script import package_warnings
 from p2pfl.node.jobs.kind import (
     Checked,
     EarlierJob,
@@ -58,7 +59,7 @@ class Survey(Kind[SurveyCharter]):
         return "survey"
 
     def judge(self, charter: SurveyCharter, min_members: int) -> Judgment:  # noqa: ARG002
-        return JUDGMENT
+        return JUDGMENT if charter.script is None else replace(JUDGMENT, reason=f"{JUDGMENT.reason} {CARRIED_SCRIPT}")
 
     def summary(self, job: Job[SurveyCharter]) -> Summary:
         return Summary(**{fact.key: fact.text for fact in survey_facts(job)})
@@ -84,7 +85,9 @@ class Survey(Kind[SurveyCharter]):
             raise InvalidConfig(f"a survey may have {MAX_MEMBERS} members; invite fewer with --member")
         surveys = [each for each in (*job.earlier(), *job.approved()) if family_of(each.kind) is Family.SURVEY]
         exposures = exposure_warnings(job, surveys, colluders=1, what="classes or categories")
-        return Checked(warnings=(*exposures, *_repetition_warnings(job.charter.survey, surveys)))
+        return Checked(
+            warnings=(*package_warnings(job), *exposures, *_repetition_warnings(job.charter.survey, surveys))
+        )
 
     def check(self, job: OwnJob[SurveyCharter]) -> Checked:
         """Check the terms. Only the script reads the data."""

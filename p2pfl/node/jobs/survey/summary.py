@@ -8,6 +8,7 @@ from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.text import counted, printable, size_text
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.union_table import WIDTH, cells_for
+from p2pfl.node.jobs.carried_script import script_facts
 from p2pfl.node.jobs.kind import Fact, Job
 
 SHOWN_VALUES = 12
@@ -37,12 +38,16 @@ def survey_facts(job: Job[SurveyCharter]) -> list[Fact]:
         f"one table of {size} under secure aggregation, with your classes and each value that at least {FEW_ROWS} of "
         "your rows have; your script first shows them, and asks"
     )
+    code = [Fact("code", "code", "your own script, up to p2pfl.join; nothing is trained")]
+    if job.charter.script is not None:
+        code = list(script_facts(job))
+        sends += "; its code can send anything else"
     return [
         Fact("reads", "it reads", reads, is_prominent=True),
         Fact("sends", "it sends", sends),
         Fact("others_learn", "others learn", _LEARNED, is_prominent=True),
         Fact("noise", "noise", "none: the values are exact"),
-        Fact("code", "code", "your own script, up to p2pfl.join; nothing is trained"),
+        *code,
         Fact("members", "who takes part", job.who()),
     ]
 

@@ -100,9 +100,10 @@ def with_algorithm(values: dict[str, Any], request: Request, given: JobFile, ear
 
 
 def kept_files(before: Charter, draft: Charter) -> dict[str, str]:
-    """Return the earlier job's files with their hashes, except that of an algorithm which the draft has replaced."""
+    """Return the earlier job's files with their hashes, except a replaced algorithm, and the script, which may be."""
     replaced = before.training.files.items() - files_of(draft).items()
-    return {name: sha256 for name, sha256 in files_of(before).items() if (name, sha256) not in replaced}
+    files = files_of(before.model_copy(update={"script": None}))
+    return {name: sha256 for name, sha256 in files.items() if (name, sha256) not in replaced}
 
 
 def _class_of(algorithm: object) -> str:

@@ -4,15 +4,11 @@ The job runs as `p2pfl peer` would, with the job's folder as its home. The repor
 only the member's own operator sees it.
 """
 
-import codecs
 import json
 import math
 import os
-import re
 import time
-import tokenize
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -22,6 +18,7 @@ import numpy as np
 
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.charter import Charter
+from p2pfl.core.code_text import is_read_as_utf8
 from p2pfl.core.config import DatasetLimits
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
@@ -57,6 +54,7 @@ from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.disk.training_starts import Starts
 from p2pfl.node.disk.warnings_file import add_warning, read_warnings
+from p2pfl.node.jobs.carried_script import package_warnings
 from p2pfl.node.jobs.kind import (
     Checked,
     EarlierJob,
@@ -470,21 +468,11 @@ def _verify_files(job: Job[Charter]) -> None:
         if sha256_of(job.files / name, "a file of the proposal") != sha256:
             raise InvalidConfig(f"the proposal's file {name} is not the one that its settings name; refuse it")
     for name in code_files(job.charter):
-        if not _is_utf8(job.files / name):
+        if not is_read_as_utf8((job.files / name).read_bytes()):
             raise InvalidConfig(
                 f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer "
                 "must save it as UTF-8, with LF or CRLF, and without a line that names another coding"
             )
-
-
-def _is_utf8(path: Path) -> bool:
-    """Return whether Python reads a file as UTF-8. Under `# coding: utf-7`, a comment can hide a line of code."""
-    # Python ends a line at a lone CR. `tokenize` would miss a coding after it, and a terminal hides the code before it.
-    if re.search(rb"\r(?!\n)", path.read_bytes()):
-        return False
-    with suppress(SyntaxError), path.open("rb") as opened:
-        return codecs.lookup(tokenize.detect_encoding(opened.readline)[0]).name in ("utf-8", "utf-8-sig", "ascii")
-    return False
 
 
 def warnings_without_data(job: OwnJob[Charter]) -> tuple[str, ...]:
@@ -496,6 +484,7 @@ def warnings_without_data(job: OwnJob[Charter]) -> tuple[str, ...]:
 def _terms_warnings(job: OwnJob[Charter], *, may_run_code: bool) -> tuple[str, ...]:
     charter = job.charter
     return (
+        *package_warnings(job),
         *_small_weight_warnings(charter),
         *_initial_model_warnings(job),
         *start_without_noise(job),

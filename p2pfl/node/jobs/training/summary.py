@@ -12,6 +12,7 @@ from p2pfl.gossip.halving import is_halved
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.disk.charter_file import code_files
+from p2pfl.node.jobs.carried_script import script_facts
 from p2pfl.node.jobs.kind import Fact, Job, Summary
 from p2pfl.node.jobs.training.contributions.terms import contribution_facts
 from p2pfl.node.jobs.training.footprint import footprint_text
@@ -134,6 +135,8 @@ def _course(charter: Charter) -> Iterator[Fact]:
 
 
 def _reads(charter: Charter) -> str:
+    if charter.script is not None:
+        return "whatever its script reads: your data, and any other file that you may read"
     if code_files(charter):
         return "whatever its code reads: your dataset, and any other file that your peer may read"
     return _task_reads(charter)
@@ -158,7 +161,7 @@ def _sends(charter: Charter, judgment: Judgment) -> str:
     else:
         how = "WITHOUT SECURE AGGREGATION"
     update = f"your update of a model of {charter.model.parameters} parameters {how}, in up to {charter.rounds} rounds"
-    if code_files(charter):
+    if code_files(charter) or charter.script is not None:
         return f"{update}; its code can send anything else"
     return f"{update}; no rows" if judgment.verdict is Verdict.BOUNDED else update
 
@@ -249,7 +252,7 @@ def _code(job: Job[Charter]) -> Iterator[Fact]:
         own = "your own script, which calls p2pfl.join"
         if not has_own_algorithm:
             own += f"; you run no code from {job.proposer}"
-        yield Fact("code", "code", own, is_prominent=True)
+        yield from script_facts(job) if job.charter.script else [Fact("code", "code", own, is_prominent=True)]
         yield Fact("others_learn", "code check", _CODE_HASHES)
     elif task.source in BUILT_IN and has_own_algorithm:
         yield Fact("reads", "it trains on", _task_reads(job.charter))

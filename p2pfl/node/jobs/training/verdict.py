@@ -16,6 +16,7 @@ of each setting whether it is harmless or bounded.
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from p2pfl.core.charter import Charter
@@ -24,7 +25,16 @@ from p2pfl.core.privacy import Budget, epsilon_of
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import PROTECTION, WEIGHT_CLASSES, AveragingTerms, ExampleTerms, TrainingTerms
 from p2pfl.core.text import rounded_up
-from p2pfl.core.verdict import GUESSED_FORMAT, NORM_BOUND, SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
+from p2pfl.core.verdict import (
+    CARRIED_SCRIPT,
+    GUESSED_FORMAT,
+    NORM_BOUND,
+    SAFE_DELTA,
+    SAFE_EPSILON,
+    Judgment,
+    Verdict,
+    Weakness,
+)
 from p2pfl.gossip.group.grouping import group_count, is_one_sum
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.dataset import Dataset
@@ -46,6 +56,11 @@ _without_noise = partial(Weakness, lacks_noise=True)
 
 def judge_training(charter: Charter, *, has_persons: bool = False) -> Judgment:
     """Return what a training can show of one row; of one person, to a member whose DP-SGD `has_persons`."""
+    judgment = _judge(charter, has_persons=has_persons)
+    return judgment if charter.script is None else replace(judgment, reason=f"{judgment.reason} {CARRIED_SCRIPT}")
+
+
+def _judge(charter: Charter, *, has_persons: bool) -> Judgment:
     if charter.evaluation_noise is not None:
         return _judge_private_evaluation(charter, charter.evaluation_noise, has_persons=has_persons)
     if charter.is_evaluation:

@@ -1,0 +1,115 @@
+"""A carried script at one member: in its proposals, beside the one that it last approved, and at each start."""
+
+import hashlib
+import shlex
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from p2pfl.core.code_text import ShownFile, shown_files, visible
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, Refuse
+from p2pfl.core.script_pack import SCRIPT_FILE, ScriptPack
+from p2pfl.core.text import quoted, size_text
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.node.consortium.job_objects import open_job
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.script_files import CODE_FOLDER, prepare_start, write_out
+from p2pfl.node.disk.store import KEY_MODE, write_atomic
+from p2pfl.node.jobs.carried_script import script_of
+from p2pfl.node.jobs.kind import Job
+
+
+@dataclass(frozen=True)
+class JobCode:
+    """The script that a job carries, for a member to read.
+
+    Attributes:
+        script: its `files` by name, and its `packages` and `arguments`.
+        earlier_job: the id of the job whose script this member last approved from the same proposer; None for none.
+        earlier: that script.
+    """
+
+    script: ScriptPack
+    earlier_job: str | None = None
+    earlier: ScriptPack | None = None
+
+    def files(self, *, whole: bool = False) -> list[ShownFile]:
+        """Return the lines that differ from the `earlier` script; all lines without one, or with `whole`."""
+        return list(shown_files(self.script.files, None if whole or self.earlier is None else self.earlier.files))
+
+    @property
+    def arguments(self) -> str:
+        """The trial's arguments, for people to read; empty if the proposer has sent none."""
+        return visible(shlex.join(self.script.arguments or ()))
+
+    def write(self, folder: str | Path) -> None:
+        """Write the files into a new or empty folder. Raises `InvalidConfig` for any other."""
+        write_out(self.script, Path(folder))
+
+
+def code_of(file: LedgerFile, job: Job[Any]) -> JobCode | None:
+    """Return a job's script beside the one approved before; None if it carries none. Raises as `script_of`."""
+    if (script := script_of(job)) is None:
+        return None
+    approved = [each for each in file.ledger.jobs_with(Approve, file.me) if each.proposer == job.proposer]
+    approved.sort(key=lambda each: next(each.of(Approve, file.me))[0].body.at)
+    ids = [each.id for each in approved]
+    for earlier in reversed(approved[: ids.index(job.id)] if job.id in ids else approved):
+        # A member may have left a job because of its script, which then must not count as read.
+        if earlier.proposal is not None and SCRIPT_FILE in earlier.proposal.files and _stands_by(file, earlier):
+            with suppress(InvalidConfig):  # Its files are gone.
+                if (before := script_of(open_job(file, earlier))) is not None:
+                    return JobCode(script, earlier.id, before)
+    return JobCode(script)
+
+
+def _stands_by(file: LedgerFile, job: JobEntries) -> bool:
+    return job.first(Approve, file.me) is not None and job.first(Refuse, file.me) is None
+
+
+def approved_script(file: LedgerFile, job: JobEntries) -> tuple[ScriptPack, Path]:
+    """Return a job's script, and the folder in which its files are, checked byte for byte.
+
+    Raises:
+        InvalidConfig: the job carries none, this member has not approved it, or a stored file has changed.
+    """
+    opened = open_job(file, job)
+    if (script := script_of(opened)) is None:
+        raise InvalidConfig(f"job {job.id[:8]} carries no script; name your own, as in p2pfl run train.py")
+    if not _stands_by(file, job):
+        which = f"{quoted(file.home.path)} {job.id[:8]}"
+        step = "have it proposed again" if job.first(Refuse, file.me) else f"run p2pfl approve {which}"
+        raise InvalidConfig(f"the script of job {job.id[:8]} runs only with this member's approval; {step}")
+    folder = (opened.folder / CODE_FOLDER).absolute()
+    prepare_start(script, folder)
+    return script, folder
+
+
+def with_script(
+    terms: Mapping[str, Any],
+    wanted: ScriptPack | Literal[False] | None,
+    earlier: Job[Any] | None,
+    files: Path,
+    tell: Callable[[str], None],
+) -> dict[str, Any]:
+    """Return a proposal's terms with the `wanted` script, and write that into `files`. None keeps the earlier job's."""
+    terms = {key: value for key, value in terms.items() if key != "script"}
+    kept = None
+    if earlier is not None and wanted is not False:
+        with suppress(*(() if wanted is None else (InvalidConfig,))):
+            kept = script_of(earlier)
+    if wanted is False or (script := wanted or kept) is None:
+        return terms
+    content = script.content("--send-script")
+    write_atomic(files / SCRIPT_FILE, content, KEY_MODE)
+    tell("all whom you invite will get these files, so none may hold a password or data:")
+    for name, each in script.files.items():
+        tell(f"- {name} ({size_text(len(each))})")
+    if script.arguments:
+        tell(f"- the trial's arguments: {JobCode(script).arguments}")
+    if kept is not None and (dropped := [name for name in kept.files if name not in script.files]):
+        tell(f"WARNING: the earlier job also had {', '.join(dropped)}; --with FILE adds a file")
+    return terms | {"script": {"sha256": hashlib.sha256(content).hexdigest()}}
