@@ -1,4 +1,4 @@
-"""The commands that answer a proposed job: `p2pfl approve | refuse | withdraw | start`.
+"""The commands that answer a proposed job: `p2pfl approve | refuse | withdraw | start | tell`.
 
 One member proposes a *job*, such as a training (`consortium.py`). These commands write a member's answer into its
 *ledger*, and its *peer*, the process of `p2pfl serve`, passes it on. A *change* is a draft of the next version of the
@@ -154,6 +154,25 @@ def start(folder: Folder, job: JobId) -> None:
     """Start this member's proposal with those who have approved so far, and without those who are silent."""
     handle = _job(folder, job).start()
     say(f"job {handle.id[:8]} starts with {', '.join(handle.view().members)}")
+    warn_if_peer_is_down(handle)
+
+
+@answering_app.command(epilog="Next: p2pfl jobs.")
+def tell(
+    folder: Folder,
+    job: JobId,
+    line: Annotated[str, typer.Argument(metavar="LINE", help="Up to 500 characters, in quotes.")],
+) -> None:
+    """Send a line to the members of a script's running job, such as why your script has crashed.
+
+    It replaces your earlier line. An error's text can quote your data, so read it first. A job with DP takes no line.
+    """
+    handle = _job(folder, job).tell(line)
+    consortium = handle.consortium
+    others = [name for name in handle.members if name != consortium.name]
+    say(f"your peer sends the line to {', '.join(others)}")
+    if consortium.peer.is_serving and (away := [name for name in others if name not in consortium.peer.linked]):
+        say(f"not connected now: {', '.join(away)}; the line waits for a connection while the job runs")
     warn_if_peer_is_down(handle)
 
 

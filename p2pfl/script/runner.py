@@ -19,9 +19,11 @@ from types import ModuleType, TracebackType
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.imports import without_collection
+from p2pfl.node.disk.run_files import JOBS_FOLDER
+from p2pfl.node.disk.script_life import live_until_exit
 from p2pfl.script.libraries import import_leading, renew_multiprocessing
 from p2pfl.script.member_seed import seed_script
-from p2pfl.script.role import CODE, Role, own_role
+from p2pfl.script.role import ALONE, CODE, FOLDER, JOB, Role, own_role
 from p2pfl.script.trial.import_watch import ImportWatch
 from p2pfl.script.workers import watch_workers
 
@@ -90,6 +92,9 @@ def _run(script: str, file: Path | None) -> None:
 
 
 def _prepare_member(folder: str, file: Path | None) -> None:
+    if os.environ.get(JOB) and FOLDER in os.environ and ALONE not in os.environ:  # A script can fail before it joins.
+        config = Path(os.environ[FOLDER])
+        live_until_exit((config if config.is_dir() else config.parent) / JOBS_FOLDER / os.environ[JOB])
     seed_script()
     watch_workers()
     sys.path.insert(0, folder)

@@ -29,7 +29,6 @@ from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.dialects import unconfirmed_dialects
 from p2pfl.node.consortium.followed_commands import allow, allow_for_draft, command_of, followed_command, to_confirm
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.consortium.script_news import tell_members
 from p2pfl.node.jobs.kind import Checked, OwnJob
 from p2pfl.web import content, mere_proposer, proposing
 from p2pfl.web.downloads import Export, download
@@ -151,7 +150,7 @@ class Buttons:
             case "start":
                 job.start()
             case "tell":
-                tell_members(visit.consortium.file, visit.consortium.file.find(job.id), visit.get("line"))
+                job.tell(visit.get("line"))
 
     def _approve(self, visit: Visit, job: JobHandle) -> None:
         dataset = approved_dataset(visit, job)

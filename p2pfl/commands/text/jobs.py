@@ -3,10 +3,11 @@
 A member proposes a job, the invited members approve or refuse it, and then it runs. Before approving, a person reads
 the job's *facts*, each on a line under its label, and its *verdict*: what the job can show of one person.
 
-Titles, notes and reasons come from other members, so callers must pass each line through `printable`.
+Titles, notes, reasons and lines come from other members, so callers must pass each line through `printable`.
 """
 
 import math
+from contextlib import suppress
 from typing import Any
 
 from p2pfl.commands.text.change import change_line
@@ -28,6 +29,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import holder_advice
 from p2pfl.node.consortium.own_figure import own_figure
 from p2pfl.node.consortium.retry_command import command_to_go_on
+from p2pfl.node.consortium.script_news import is_told_of
 from p2pfl.node.consortium.script_runs import blocking_jobs
 from p2pfl.node.consortium.series import approval_facts
 from p2pfl.node.consortium.views import SHORT, JobView, ListedJob, first_job_views, job_views, listed_jobs
@@ -142,11 +144,27 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     if not_shown := len(file.ledger.proposals()) - len(views):
         lines.append(f"and {not_shown} earlier jobs; --all lists them")
     lines += [f"job {view.id[:SHORT]}: {transfer}" for view in views for transfer in view.transfers]
+    for view in views:
+        if view.state.is_open:
+            lines += [f"job {view.id[:SHORT]}: {line}" for line in _news_in_list(consortium, view)]
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _peer_warnings(consortium)
     if views and views[0].waits_for_you:  # such jobs are listed first
         return [*lines, f"next: p2pfl jobs {folder} {listed[0].id[:SHORT]}, which shows what that job does"]
     return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
+
+
+def _news_in_list(consortium: Consortium, view: JobView) -> list[str]:
+    """Return what to do about scripts that have ended, and the members' lines."""
+    contacts = consortium.contacts if view.ended_scripts else {}
+    lines = [f"the contact of {name}: {in_quotes(contacts[name])}" for name in view.ended_scripts if name in contacts]
+    if view.script_end is not None and (step := _next_step(JobHandle(consortium, view.id), view)):
+        lines.append(f"next: {step}")
+    return [*lines, *_member_lines(view)]
+
+
+def _member_lines(view: JobView) -> list[str]:
+    return [f"{each.member} wrote on {time_text(each.at)}: {in_quotes(each.text)}" for each in view.lines]
 
 
 def _line_status(consortium: Consortium, line: ListedJob) -> str:
@@ -165,9 +183,11 @@ def _status(consortium: Consortium, view: JobView) -> str:
     if stops := [each for each in view.mistakes if each.outcome == "stopped"]:
         return f"ERROR {stops[-1].kind}; {_progress(consortium, view)}"
     if view.passed_over:
-        return "PASSED OVER by run --follow"
+        return "; ".join(filter(None, ("PASSED OVER by run --follow", str(view.script_end or ""))))
     if view.script_failure:
         return f"WARNING: {view.script_failure}"
+    if view.script_end is not None:
+        return f"WARNING: {view.status()}"
     if view.warnings:
         return f"WARNING on your table; {_progress(consortium, view)}"
     if view.mistakes:
@@ -238,6 +258,7 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
         stage = "is still receiving its files" if name in receiving else _member_stage(view, name)
         stages.append((f"  {name}", f"{stage}{contact}"))
     lines += table_lines(stages)
+    lines += _member_lines(view)
     lines += view.upgrade_notes
     if silent := view.silent(job.consortium.name):
         lines.append(
@@ -261,7 +282,7 @@ def describe_job(job: JobHandle, *, with_terms: bool = True) -> list[str]:
         run = JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER
         lines += [f"WARNING: {warning}" for warning in read_warnings(run)]
     lines += [_MISTAKE_LINES[each.outcome].format(line=each.line, kind=each.kind) for each in view.mistakes]
-    lines += _script_lines(view)
+    lines += [*_script_lines(view), *_offer_to_tell(job, view)]
     if view.state.is_open:
         lines += _peer_warnings(job.consortium)
     lines += _series_lines(job)
@@ -279,6 +300,14 @@ def _script_lines(view: JobView) -> list[str]:
     elif view.script.is_running and not view.state.is_open:
         lines.append("your script still runs, and later jobs wait for it; if it hangs, restart p2pfl run --follow")
     return lines
+
+
+def _offer_to_tell(job: JobHandle, view: JobView) -> list[str]:
+    with suppress(P2pflError):
+        if view.script_end is not None and is_told_of(job.terms().charter):
+            which = f"{quoted(job.consortium.file.home.path)} {view.id[:SHORT]}"
+            return [f'the others do not learn why your script has ended, unless you run: p2pfl tell {which} "WHY"']
+    return []
 
 
 def _series_lines(job: JobHandle) -> list[str]:
@@ -310,6 +339,8 @@ def _next_step(job: JobHandle, view: JobView) -> str | None:
         return f"let your script save the final model: {script_step(str(job.consortium.file.home.path), short_id)}"
     if needs_start_by_hand(job.consortium.file.home, view):
         return script_step(str(job.consortium.file.home.path), short_id)
+    if view.script_end is not None:
+        return "wait, since p2pfl run --follow starts the script again; its log says why that has ended"
     has_enough_approvals = len(view.approved) >= view.min_members
     if view.state is State.WAITING and view.proposer == own_name and has_enough_approvals and len(job.series()) == 1:
         return f"wait, or go on without those who are silent: p2pfl start {folder} {short_id}"
@@ -388,6 +419,8 @@ def _member_stage(view: JobView, name: str) -> str:
         return f"{outcome} (cause: {cause})" if names_failure else outcome
     if cause in (Cause.EXPIRED, Cause.CLOCK):
         return "approved, and that has lapsed"
+    if name in view.ended_scripts:
+        return "its script has ended, and has not come back"
     if name in view.members:
         return "has not signed" if view.state is State.SIGNING and name in view.waits_for else "has signed"
     if name in view.approved:

@@ -53,6 +53,7 @@ from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.like_trial import names_trial, settings_like, survey_like
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.retry_command import command_to_go_on
+from p2pfl.node.consortium.script_news import tell_members
 from p2pfl.node.consortium.series import SeriesRow, place_of, series_of, series_rows, unanswered
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
@@ -518,6 +519,15 @@ class JobHandle:
         file, job = self._entries()
         for each in self._rest_of_series() if series else [job]:
             decisions.withdraw(file, self.consortium.signer, each, reason)
+        return self
+
+    def tell(self, line: str) -> JobHandle:
+        """Send a line of up to 500 characters to the job's members, who find it in `lines`. It replaces an earlier one.
+
+        Raises:
+            InvalidConfig: the line is empty or too long, or this is no running job of scripts without DP.
+        """
+        tell_members(*self._entries(), line)
         return self
 
     def _rest_of_series(self) -> list[JobEntries]:

@@ -52,7 +52,7 @@ def is_followed(home: Home, dataset: str) -> bool:
 
 def needs_start_by_hand(home: Home, view: JobView) -> bool:
     """Return whether a job waits for a script that no follower will start."""
-    if view.step is None or not view.step.lacks_script:
+    if view.script_end is None and (view.step is None or not view.step.lacks_script):
         return False
     if family_of(view.kind) is Family.SURVEY:
         return True

@@ -23,8 +23,10 @@ from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.dataset_choice import lineage
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.member_lines import LINES_FOLDER
 from p2pfl.node.consortium.script_runs import script_run
 from p2pfl.node.disk.due_comparison import DUE_FILE
+from p2pfl.node.disk.script_life import LIFE_FILE
 from p2pfl.node.disk.store import LOCK_FILE, exclusive, is_held, write_quickly
 from p2pfl.node.disk.table_warnings import TABLE_WARNINGS_FILE
 from p2pfl.node.jobs.kind import Family, family_of
@@ -38,11 +40,13 @@ REMOVED = {
     "counts for monitoring": ("reference.json", "accepted.json", "scored"),
     "ids": ("common.csv", "scoring.bin", "table-of-*.bin"),
     "progress and errors": ("progress.json", "problem.txt", "traceback.txt", "log.txt*", "*.log", "*.log.[0-9]*"),
+    "members' lines": (LINES_FOLDER,),
     "warnings on the table": (TABLE_WARNINGS_FILE,),
     "notes of the peer": (
         "result.json",
         "cause.txt",
         "passed-over.txt",
+        LIFE_FILE,
         DUE_FILE,
         MARK_FILE,
         LOCK_FILE,

@@ -171,7 +171,7 @@ class NoticeMonitor:
             yield notices.job_passed_over(home, view)
         if view.warnings:
             yield notices.table_warning(home, view)
-        if view.script_end is not None:
+        if view.script_end is not None and not view.passed_over:
             yield notices.script_down(home, view, me)
         yield from (notices.script_down(home, view, name) for name in view.ended_scripts)
         if view.state is State.RUNNING:

@@ -21,6 +21,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.inputs_file import inputs_of
 from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
+from p2pfl.node.disk.script_life import forget_script, launching, note_end
 from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
 from p2pfl.script.launch.carried import start_of
@@ -151,12 +152,17 @@ def run_job(
     tell(f"job {job.id[:8]}{place}{values}; its output folder is {os.path.relpath(output)}")
     words, environment = filled(arguments, charter.parameters or {}, output, code)
     environment |= of_code | {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
-    if script is None:
-        ended = _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
-    else:
-        ended = _run_script(command_for(script, words), environment | seed_variable(job.consortium, job.id), must_stop)
+    folder = JobFolder.of(job.consortium.file.home, job.id).path
+    with launching(folder):
+        if script is None:
+            ended = _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
+        else:
+            environment |= seed_variable(job.consortium, job.id)
+            ended = _run_script(command_for(script, words), environment, must_stop)
     if ended.code is None:
+        forget_script(folder)
         return ended
+    note_end(folder, ended.code)
     result, error = complete_output(config, job, output, ended.code)
     if result is not None:
         tell(f"job {job.id[:8]}: its result is {os.path.relpath(result)}")

@@ -1,9 +1,13 @@
 """A script that crashes: what its own member sees, what the others learn, and the operator's line."""
 
+import json
+import os
 import re
+import signal
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +18,7 @@ from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.core.trace import PeerStarted, ScriptBack, ScriptLost, State, StateChanged
 from p2pfl.node.consortium import contacts
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.consortium.followed_commands import allow, command_of
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.member_lines import MAX_LINE
 from p2pfl.node.consortium.peer_state import PeerState
@@ -24,8 +29,9 @@ from p2pfl.node.disk.script_stage import Stage, write_stage
 from p2pfl.node.monitoring.status_file import STATUS_FILE, WAITS_FOR_SCRIPT, StatusWriter
 from p2pfl.node.network.requests import decode, encode
 from p2pfl.node.upkeep.notice_monitor import NoticeMonitor
+from p2pfl.script.launch import job_run
 from p2pfl.web.language import reword
-from tests.living import BANKS, make_consortium
+from tests.living import BANKS, Living, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.sharing import trial_in
 from tests.web.browser import Browser
@@ -255,6 +261,118 @@ def test_only_an_approver_sends_and_reads_lines_on_the_page_and_they_stay_text(b
     assert "@all" not in Browser(banks.folders["bank-a"]).enter_as("wu", "proposer").ask(f"en/jobs/{job.id}").text
 
 
+def test_jobs_says_when_and_how_the_own_script_has_ended_and_what_to_do(banks, job, p2pfl):
+    crash(job)
+    for arguments in ((), (job.id,)):
+        shown = p2pfl("jobs", banks.folders["bank-b"], *arguments)
+        assert re.search(r"your script has ended with code 3 on \S+ \d\d:\d\d UTC", shown)
+        assert f"next: p2pfl run SCRIPT --config {banks.folders['bank-b']} --job {job.id[:8]}" in shown
+    assert f"p2pfl tell {banks.folders['bank-b']} {job.id[:8]}" in shown
+
+
+@pytest.mark.parametrize(("code", "expected"), [(-9, [-9]), (None, [])], ids=["killed", "stopped by p2pfl"])
+def test_a_launcher_notes_the_code(banks, job, tmp_path, monkeypatch, code, expected):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(job_run, "call", Mock(return_value=code))
+    job_run.run_job(banks.folders["bank-b"], job, None, ["srun"], print)
+    assert [end.code for end in [job.script_end] if end] == expected
+
+
+def test_the_others_jobs_has_the_contact_and_the_line_as_text(banks, job, p2pfl, monkeypatch):
+    crash(job)
+    assert "sends the line to bank-a, bank-c" in p2pfl("tell", banks.folders["bank-b"], job.id, HOSTILE)
+    deliver(banks, job, monkeypatch)
+    for arguments in ((), (job.id,)):
+        shown = p2pfl("jobs", banks.folders["bank-a"], *arguments)
+        assert "the script of bank-b has ended, and has not come back" in shown
+        assert "Li, 555 0100" in shown
+        assert ": \"\ufffd[2J<script>x</script> next: 'rm' \ufffd@all\"\n" in shown
+        assert "code 3" not in shown
+    values = json.loads(p2pfl("jobs", banks.folders["bank-a"], job.id, "--json"))
+    assert re.search(r'"ended_scripts": \["bank-b"], "lines": \[\{"member": "bank-b"', json.dumps(values))
+
+
 def test_a_received_line_loses_its_control_characters(job):
     ScriptNews(job.consortium.file).take("bank-a", News((JobNews(bytes.fromhex(job.id), False, HOSTILE),)))
     assert job.lines[0].text.isprintable()
+
+
+@pytest.mark.parametrize("line", [" \n", "a" * (MAX_LINE + 1)], ids=["empty", "long"])
+def test_a_wrong_line_leaves_the_earlier_one(job, line):
+    job.tell("back at noon")
+    with pytest.raises(InvalidConfig, match="write 1 to 500"):
+        job.tell(line)
+    assert [each.text for each in job.lines] == ["back at noon"]
+
+
+def test_a_job_that_does_not_run_takes_no_line(job):
+    with pytest.raises(InvalidConfig, match="does not run"):
+        job.refuse().tell("gone")
+
+
+SCRIPT = """
+import os, pathlib, sys, numpy, p2pfl
+order = pathlib.Path(sys.argv[1])
+model = {"w": numpy.zeros(4, "float32")}
+with p2pfl.join(None, model) as federation:
+    for round in federation:
+        if round == 1 and order.exists():
+            exec(order.read_text())  # A pipe, so it waits for the test.
+        model["w"] += 0.01
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_each_kind_of_crash_is_seen_by_all_and_the_job_ends_after_a_restart(tmp_path, record_property):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    order = tmp_path / "order"
+    with Living(make_consortium(tmp_path, BANKS[:3])) as living, ExitStack() as cleanup:
+        living.start()
+        folder = living.folders["bank-b"]
+
+        def start(*command, **environment):
+            process = subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=os.environ | environment)
+            cleanup.enter_context(process)
+            cleanup.callback(process.terminate)
+            return process
+
+        def run(name, *options, order=tmp_path / "none"):
+            return start("-m", "p2pfl", "run", script, "--config", living.folders[name], *options, "--", order)
+
+        def seen():
+            return {living.job(name, job).ended_scripts for name in ("bank-a", "bank-c")}
+
+        def verify_crash(end, code, begin):
+            os.mkfifo(order)
+            process = begin()
+            with order.open("w") as pipe:
+                order.unlink()
+                living.until(lambda: not own.script_end and seen() == {()}, "all see that the script runs")
+                pipe.write(end)
+            crashed_at = time.time()
+            living.until(lambda: own.script_end and seen() == {("bank-b",)}, "all see that it has ended")
+            record_property(f"seconds after {end}", time.time() - crashed_at)
+            living.until(lambda: own.script_end.code == code, "the code is known")
+            return process
+
+        job = living["bank-a"].propose(like=trial_in(tmp_path, training={"rounds": ROUNDS}), tell=print)
+        own = living.job("bank-b", living.approve(job))
+        others = [run(name, "--job", job.id) for name in ("bank-a", "bank-c")]
+        by_hand = lambda: run("bank-b", "--job", job.id, order=order)  # noqa: E731
+        by_itself = lambda: start(script, order, P2PFL_FOLDER=str(folder), P2PFL_JOB=job.id)  # noqa: E731
+        verify_crash("sys.exit(3)", 3, by_hand).wait()
+        verify_crash("os.kill(os.getpid(), 9)", None, by_hand).wait()
+        verify_crash("raise MemoryError('row 7')", 1, by_itself).wait()
+        own.tell("显存不足; back at noon")
+        living.until(lambda: [each.text for each in job.lines] == ["显存不足; back at noon"], "the line has arrived")
+
+        follower = run("bank-b", "--follow", order=order)
+        living.until(lambda: own.passed_over, "the follower asks for its command")
+        verify_crash("os.kill(os.getpid(), 9)", -signal.SIGKILL, lambda: allow([own], command_of(own)))
+        living.until(lambda: not job.ended_scripts, "the script is back")
+        assert living.finish(job).state == "done"
+        assert [each.wait() for each in others] == [0, 0]
+        assert (own.script_end, job.ended_scripts, len(job.lines)) == (None, (), 1)
+        assert follower.poll() is None
