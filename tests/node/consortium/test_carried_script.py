@@ -148,7 +148,14 @@ def test_the_approved_script_gets_only_the_members_arguments(banks, trial, p2pfl
     assert (code / "train.py").read_bytes() == FILES["train.py"]
 
 
-@pytest.mark.parametrize("name", [f"files/{SCRIPT_FILE}", "code/net.py", "code/numpy.py", "code/net/__init__.py"])
+def test_a_changed_pack_stops_the_first_start(banks, trial, p2pfl, started):
+    path = propose(banks, like=trial, send_script=True).approve(tell=print).terms().files / SCRIPT_FILE
+    path.write_bytes(path.read_bytes().replace(b"print", b"Print"))
+    assert "is not the script that was proposed" in p2pfl("run", "--config", banks.folders["bank-b"], code=2)
+    assert not started.called
+
+
+@pytest.mark.parametrize("name", ["code/net.py", "code/numpy.py", "code/net/__init__.py"])
 def test_a_changed_or_added_file_stops_the_start(banks, trial, p2pfl, started, name):
     job = propose(banks, like=trial, send_script=True).approve(tell=print)
     p2pfl("run", "--config", banks.folders["bank-b"])
