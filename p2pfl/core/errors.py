@@ -3,7 +3,13 @@
 Every message is one line that says what is wrong, where, and what to do. Messages never contain secrets.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from p2pfl.core.ids import PeerId
+
+HOW_MANY = ("min_members", "members")
+"""The `settings` of an error about too few members."""
 
 
 def problem_and_advice(line: str) -> tuple[str, str]:
@@ -20,25 +26,46 @@ class P2pflError(Exception):
     Attributes:
         problem: what is wrong, and where.
         advice: what to do; may be empty.
+        settings: the keys of the job's settings that can be at fault, the likeliest first. A form marks one's field.
+        column: the table's column that it is about, if any. A form marks the field in which that was chosen.
+        brief: the message as it reads at that field, without a file's name or a key.
         shared_cause: what other members may learn if it ends a job; see `p2pfl.core.causes`. Empty if not known.
     """
 
     exit_code = 1
     shared_cause = ""
 
-    def __init__(self, *args: object, advice: str = "") -> None:
+    def __init__(
+        self, *args: object, advice: str = "", settings: tuple[str, ...] = (), column: str = "", brief: str = ""
+    ) -> None:
         super().__init__(*args)
         if advice:
             self.problem, self.advice = str(args[0]), advice
             self.args = (f"{self.problem}; {advice}",)
         else:
             self.problem, self.advice = problem_and_advice(str(args[0]) if args else "")
+        self.settings, self.column, self.brief = settings, column, brief or str(self)
+
+    def at(self, place: object) -> InvalidConfig:
+        """Return the error `PLACE: MESSAGE`, which is about the same settings and column."""
+        return InvalidConfig(f"{place}: {self}", settings=self.settings, column=self.column, brief=self.brief)
 
     def rename(self, old: str, new: str) -> None:
         """Put another name in place of one that means nothing to the reader, such as a temporary file's."""
         self.problem = self.problem.replace(old, new)
         self.advice = self.advice.replace(old, new)
+        self.brief = self.brief.replace(old, new)
         self.args = (str(self).replace(old, new),)
+
+
+@contextmanager
+def about_settings(*settings: str) -> Iterator[None]:
+    """Add these to the `settings` of an error from a block or function, whose callees do not know what they check."""
+    try:
+        yield
+    except P2pflError as error:
+        error.settings += settings
+        raise
 
 
 class LocalError(P2pflError):

@@ -24,6 +24,26 @@ class Settings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
+class WrongSetting(ValueError):
+    """What a validator of several keys raises, to name those at fault. For the attributes, see `P2pflError`."""
+
+    def __init__(self, message: str, *settings: str, brief: str = "") -> None:
+        super().__init__(message)
+        self.settings, self.brief = settings, brief or message
+
+
+_IN_BRIEF = {
+    "less_than_equal": "must be at most {le:.15g}",
+    "greater_than_equal": "must be at least {ge:.15g}",
+    "less_than": "must be below {lt:.15g}",
+    "greater_than": "must be above {gt:.15g}",
+    "float_parsing": "write numbers, with commas between them",
+    "too_short": "choose at least {min_length}",
+    "too_long": "choose at most {max_length}",
+    "string_too_long": "may have at most {max_length} characters",
+    "missing": "fill this in",
+}
+"""By the type of pydantic's error: what a form says at the field."""
 _QUOTED_FORMS = {
     "int_type": re.compile(r"[+-]?(?:0|[1-9][0-9]{0,17})"),
     "float_type": re.compile(r"[+-]?(?:0|[1-9][0-9]{0,17})(?:\.[0-9]{1,30})?(?:[eE][+-]?[0-9]{1,3})?"),
@@ -120,7 +140,17 @@ def validate[Model: BaseModel](kind: type[Model], values: object, where: str) ->
         others = f" (and {len(more)} more)" if more else ""
         # The text may quote a file that somebody sent.
         text = printable(f"{key}: {_explain(kind, first)}" if key else _explain(kind, first))
-        raise InvalidConfig(f"{where}: {text}{others}") from error
+        raise refusal(kind, first, f"{where}: {text}{others}") from error
+
+
+def refusal(kind: type[BaseModel], fault: Any, message: str) -> InvalidConfig:
+    """Return an error with this message, about the setting of `kind` in which pydantic has found the fault."""
+    context = fault.get("ctx", {})
+    if isinstance(wrong := context.get("error"), WrongSetting):
+        return InvalidConfig(message, settings=wrong.settings, brief=printable(wrong.brief))
+    key = ".".join(_followed(kind, fault["loc"])[0])
+    brief = _IN_BRIEF[fault["type"]].format(**context) if fault["type"] in _IN_BRIEF else _explain(kind, fault)
+    return InvalidConfig(message, settings=(key,) if key else (), brief=printable(brief))
 
 
 def _as_meant(values: object, error: ValidationError) -> object | None:
@@ -191,12 +221,19 @@ def _lower_first(text: str) -> str:
 
 def _keys(kind: type[BaseModel], path: tuple[str | int, ...]) -> list[str]:
     """Return the keys of the table at `path` inside `kind`."""
+    return [field.alias or name for name, field in _followed(kind, path)[1].model_fields.items()]
+
+
+def _followed(kind: type[BaseModel], path: tuple[str | int, ...]) -> tuple[list[str], type[BaseModel]]:
+    """Return the parts of a path inside `kind` that are settings, and the last table that they lead to."""
     current: type[BaseModel] = kind
+    keys = []
     for part in path:
         if part not in current.model_fields:  # an index of a list, or a key of a dict
             continue
+        keys.append(str(part))
         annotation = current.model_fields[part].annotation
         # The next table's class is the field's type, or an argument of it, as in `Table | None` or `tuple[Table, ...]`.
         inner = [annotation, *getattr(annotation, "__args__", ())]
         current = next((item for item in inner if isinstance(item, type) and issubclass(item, BaseModel)), current)
-    return [field.alias or name for name, field in current.model_fields.items()]
+    return keys, current

@@ -49,6 +49,8 @@ MODEL_FILE = "model.json"
 WARNINGS_FILE = "WARNINGS.txt"
 OWN_WARNINGS_FILE = "OWN-WARNINGS.txt"
 FORMAT = "p2pfl-answer/1"
+WITH_ERROR = ["estimate", "error", "2.5 %", "97.5 %"]
+"""The last columns of a table of noisy figures."""
 _HEADED_BY_DATA = ("correlations", "covariance", "counts")
 """The tables whose headings are columns or levels of the data, so that "p" is no p-value there."""
 
@@ -93,6 +95,11 @@ class Table:
         return [self._texts_of(row) for row in self.rows]
 
     def _texts_of(self, row: Sequence[Any]) -> list[str]:
+        if self.name == "intervals" and self.columns[-len(WITH_ERROR) :] == WITH_ERROR:
+            *keys, estimate, error, low, high = row
+            digits_by = error if error is not None else error_of_interval(low, high)
+            estimate, low, high = (rough_text(cell, digits_by) for cell in (estimate, low, high))
+            row = [*keys, estimate, rough_text(error, error and error / 10), low, high]
         formats = [_p_text if self._is_p_value(row, column) else number_text for column in self.columns]
         return [printable(text_of(cell)) for text_of, cell in zip(formats, row, strict=True)]
 
@@ -291,6 +298,7 @@ def _plot_of(values: Any) -> Plot:
 def _cell(value: Any) -> Cell:
     """Return a value as a plain Python one, and None for a number that is not finite."""
     plain = value.item() if isinstance(value, np.generic) else value
+    plain = float(plain) if isinstance(plain, float) else plain
     return None if isinstance(plain, float) and not math.isfinite(plain) else plain
 
 
@@ -309,6 +317,19 @@ def number_text(cell: Cell) -> str:
     if isinstance(cell, int) or 999.95 <= abs(cell) < 1e15:
         return f"{cell:,.0f}"
     return f"{cell:#.4g}"
+
+
+def rough_text(cell: Cell, error: Cell) -> str:
+    """Return a number up to the first digit of its standard error."""
+    if not (isinstance(cell, float) and isinstance(error, float) and 1e-8 < error < 1e15 and abs(cell) < 1e15):
+        return number_text(cell)
+    decimals = -math.floor(math.log10(error))
+    return f"{round(cell, decimals):z,.{max(decimals, 0)}f}"
+
+
+def error_of_interval(low: Cell, high: Cell) -> float | None:
+    """Return about the standard error behind a 95 % interval; None if an end is not known."""
+    return (high - low) / 4 if isinstance(low, float) and isinstance(high, float) else None
 
 
 def _p_text(cell: Cell) -> str:

@@ -25,8 +25,8 @@ from p2pfl.mpc.study import Array
 from p2pfl.studies.column_names import MAX_LEVELS
 from p2pfl.studies.levels import Schema, listing, united
 from p2pfl.studies.models.fitted import Fitted
-from p2pfl.studies.rows import NUMBER, OTHER, first_few, numeral
-from p2pfl.studies.study import Study
+from p2pfl.studies.rows import NUMBER, OTHER, OUTCOME, first_few, numeral
+from p2pfl.studies.study import MAX_GROUPS, Study
 from p2pfl.tables.cells.limits import are_limits
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import draft_terms
@@ -55,7 +55,11 @@ def draft(
     study, notes = _with_columns(study, paths, options, propensity)
     needs = study.all_needs()
     if unused := sorted(set(study.levels) - set(needs.names())):
-        raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
+        raise InvalidConfig(
+            f"--levels: the study does not read a column {unused[0]!r}; correct the name",
+            settings=("levels",),
+            brief=f"the study does not read a column {unused[0]!r}; correct the name",
+        )
     # Columns that the propensity model computes are not in the files. They stay numbers, and so do keys (ids of rows).
     schema = dict.fromkeys(needs.names(), NUMBER)
     names_in_files = [name for name in needs.names() if name not in study.made_columns()]
@@ -93,7 +97,7 @@ def unlisted(study: Study, schema: Schema, path: Path, options: ReadOptions) -> 
         return {}
     file = read_columns(path, names, options)
     if fault := next(name_faults(file.names, names), None):
-        raise InvalidConfig(f"{path}: {fault.line}")
+        raise InvalidConfig(fault.line, column=fault.column).at(path)
     return {name: levels for name in names if (levels := _new_levels(study, file, name, schema[name]))}
 
 
@@ -123,9 +127,9 @@ def _opened(path: Path, names: Sequence[str], options: ReadOptions) -> Columns:
             hint = f"is it {close[0]!r}?" if close else f"the columns are {', '.join(file.names[:20])}"
             if name.startswith(("factor(", "as.factor(", "C(")):  # Only a formula has functions.
                 hint = "name the column alone, and list its values with --levels"
-            raise InvalidConfig(f"{path}: there is no column {name!r}; {hint}")
+            raise InvalidConfig(f"there is no column {name!r}; {hint}", column=name).at(path)
     if not len(file):
-        raise InvalidConfig(f"{path}: has no rows below the header")
+        raise InvalidConfig("has no rows below the header", settings=("dataset",)).at(path)
     return file
 
 
@@ -199,14 +203,23 @@ def _levels(study: Study, name: str, files: Sequence[Columns]) -> list[str]:
         terms_so_far = listing(name, levels) if levels else None
         new_levels = _new_levels(study, file, name, terms_so_far)
         levels = united(levels, new_levels, is_outcome=name in study.needs().outcome_names())
-    if not levels:
-        raise InvalidConfig(
-            f"column {name!r} has no value in {study.min_rows} rows of a file; is it a key or free text?"
-        )
+    if not levels or (name == study.by and len(levels) > MAX_GROUPS):
+        raise _no_category(study, name, files)
     has_only_0_or_only_1 = set(levels) < {"0", "1"}
     if name in study.needs().outcomes and has_only_0_or_only_1:  # Other members may have the other class.
         return ["0", "1"]
     return ["+", "-"] if levels == ["+"] else levels  # Unlisted, a rare "-" would be missing.
+
+
+def _no_category(study: Study, name: str, files: Sequence[Columns]) -> InvalidConfig:
+    """Return the error about a column that gives no levels, or too many groups."""
+    if all(counts.keys() <= ALL_MISSING for counts in (file.text(name).counts() for file in files)):
+        message = f"column {name!r} is empty; choose another"
+    elif name in study.all_needs().categories:
+        message = f"column {name!r} has too many different values to form groups; choose a column of categories"
+    else:
+        message = f"no value of column {name!r} occurs in {study.min_rows} rows; is it a key or free text?"
+    return InvalidConfig(message, settings=("by",) if name == study.by else (), column=name)
 
 
 def _new_levels(study: Study, file: Columns, name: str, terms: ColumnTerms | None) -> list[str]:
@@ -231,9 +244,15 @@ def _new_levels(study: Study, file: Columns, name: str, terms: ColumnTerms | Non
         ((text, rows) for text, rows in counts.items() if text in texts), key=lambda each: -each[1]
     )
     candidates = _merged_spellings(most_frequent_first, marks, exact)
+    if terms is None:
+        study.verify_values(name, [level for level, _ in candidates])
     is_outcome = name in study.needs().outcome_names()
     if is_outcome and len(candidates) > MAX_LEVELS:
-        raise InvalidConfig(f"the outcome {name!r} has {len(candidates):,} different values; choose one with classes")
+        raise InvalidConfig(
+            f"the outcome {name!r} has {len(candidates):,} different values; choose one with classes",
+            settings=OUTCOME,
+            column=name,
+        )
     public = {*listed, *(exact | new_marks).intersection(declared.values)}
     levels = [level for level, rows in candidates if is_outcome or rows >= study.min_rows or level in public]
     return [] if set(levels) <= set(listed) else levels

@@ -16,9 +16,13 @@ Schema = dict[str, ColumnTerms]
 def listing(name: str, levels: Sequence[str]) -> ColumnTerms:
     """Return the terms of a column with these levels."""
     if len(levels) > MAX_LEVELS:
-        raise InvalidConfig(f"column {name!r} has more than {MAX_LEVELS} values, too many for a category; merge them")
+        raise InvalidConfig(
+            f"column {name!r} has more than {MAX_LEVELS} values, too many for a category; merge them", column=name
+        )
     if wrong := [each for each in levels if each == OTHER or each != each.strip() or not each.isprintable()]:
-        raise InvalidConfig(f"column {name!r} cannot have the value {wrong[0]!r}; rename it")
+        raise InvalidConfig(
+            f"column {name!r} cannot have the value {wrong[0]!r}; rename it", settings=("levels",), column=name
+        )
     return category(levels)
 
 

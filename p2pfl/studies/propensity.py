@@ -39,7 +39,10 @@ def load_propensity_model(folder: Path, member: str | None = None) -> Fitted:
     """
     model = load_fitted(folder)
     if model.about.kind != "regression" or not isinstance(model.body, Additive) or model.body.link != "logit":
-        raise InvalidConfig("--propensity needs a regression of the treatment with --family logistic; fit one first")
+        raise InvalidConfig(
+            "--propensity needs a regression of the treatment with --family logistic; fit one first",
+            settings=("propensity",),
+        )
     try:
         answer = Answer.from_json(json.loads((folder / ANSWER_FILE).read_bytes()))
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -49,7 +52,9 @@ def load_propensity_model(folder: Path, member: str | None = None) -> Fitted:
         return model
     intercept = intercepts.get(member)
     if not isinstance(intercept, float):
-        raise InvalidConfig(f"the propensity model has no intercept for {member}; fit it on these very tables")
+        raise InvalidConfig(
+            f"the propensity model has no intercept for {member}; fit it on these very tables", settings=("propensity",)
+        )
     return replace(model, body=model.body.model_copy(update={"intercept": intercept}))
 
 

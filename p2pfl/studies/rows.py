@@ -24,6 +24,8 @@ LARGEST = 1e30
 NUMBER = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
 EVENTS = frozenset({"1", "yes", "y", "true", "t", "bad", "dead", "died", "ja", "oui", "是"})
 """Values of an outcome that count as the event, unless the user names one with `positive`."""
+OUTCOME = ("event", "target")
+"""The settings that can name the outcome of a study."""
 
 
 def category(levels: Iterable[str]) -> ColumnTerms:
@@ -84,7 +86,9 @@ class Column:
                 tell the study's proposer that such a row exists.
         """
         if not self.levels:
-            raise InvalidConfig(f"column {self.name!r} must be a category here; list its values with --levels")
+            raise InvalidConfig(
+                f"column {self.name!r} must be a category here; list its values with --levels", column=self.name
+            )
         entries = np.array([*by_level, math.nan], float)
         positions = np.nan_to_num(self.values, nan=-1).astype(int)  # A missing value takes the last entry.
         return np.asarray(entries[positions])
@@ -98,7 +102,7 @@ class Column:
         if not self.levels:
             return self.values
         if any(math.isnan(numeral(level)) for level in self.listed_levels):
-            raise InvalidConfig(f"column {self.name!r} must hold numbers here, but it holds text")
+            raise InvalidConfig(f"column {self.name!r} must hold numbers here, but it holds text", column=self.name)
         self.verify_listed()
         return self.recoded([numeral(level) for level in self.levels])
 
@@ -111,7 +115,11 @@ class Column:
     def verify_listed(self) -> None:
         """Check that no row has a value that the study does not list."""
         if self.unlisted_rows():
-            raise InvalidConfig(f"column {self.name!r} has values that the study does not list; give all with --levels")
+            raise InvalidConfig(
+                f"column {self.name!r} has values that the study does not list; give all with --levels",
+                settings=("levels",),
+                column=self.name,
+            )
 
     def event(self, positive: str) -> str:
         """Return the level of an outcome that counts as the event: `positive`, or the one that says yes.
@@ -133,7 +141,12 @@ class Column:
         if len(levels) > 2:
             advice = f"check that all members code it alike, then {advice}"
         listed = first_few(levels, 5)
-        raise InvalidConfig(f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}")
+        settings = ("positive",) if positive else OUTCOME
+        raise InvalidConfig(
+            f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}",
+            settings=settings,
+            column=self.name,
+        )
 
     def labels(self, positive: str) -> Array:
         """Return 1 for each row with the `event`, and 0 for the others."""
@@ -171,18 +184,20 @@ def take(rows: Rows, chosen: Array) -> Rows:
     return rows if chosen.all() else {name: replace(each, values=each.values[chosen]) for name, each in rows.items()}
 
 
-def verify_rows(is_wrong: Array, what: str, advice: str) -> None:
+def verify_rows(is_wrong: Array, what: str, advice: str, *, settings: tuple[str, ...] = (), column: str = "") -> None:
     """Raise if any of this member's rows is wrong. The error counts them, and is not sent to other members."""
     if wrong := int(is_wrong.sum()):
         noun = "rows" if wrong > 1 else "row"
-        raise InvalidConfig(f"{what} in {wrong:,} {noun}; {advice}")
+        raise InvalidConfig(f"{what} in {wrong:,} {noun}; {advice}", settings=settings, column=column)
 
 
-def verify_size(name: str, values: Array) -> None:
+def verify_size(name: str, values: Array, *, column: str = "") -> None:
     """Check that the squares of a column fit the fixed-point numbers in which members add them up."""
     largest = float(np.nanmax(np.abs(values), initial=0))
     if largest and not SMALLEST <= largest <= LARGEST:
-        raise InvalidConfig(f"{name} has values of about {largest:.0e}; choose a unit that gives 1e-22 to 1e30")
+        raise InvalidConfig(
+            f"{name} has values of about {largest:.0e}; choose a unit that gives 1e-22 to 1e30", column=column
+        )
 
 
 def mixed(words: Array) -> Array:

@@ -12,7 +12,7 @@ fewer than `min_rows` rows of the others, but not none. Most studies hide such *
 """
 
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, ClassVar, Self
 
@@ -20,8 +20,8 @@ import numpy as np
 from pydantic import Field, ValidationError, model_validator
 
 from p2pfl.core.config import MAX_COLLUDERS
-from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import Settings
+from p2pfl.core.errors import HOW_MANY, InvalidConfig
+from p2pfl.core.settings import Settings, WrongSetting, refusal
 from p2pfl.core.text import printable
 from p2pfl.mpc.study import MAX_MEMBERS, StudyMember, Sums
 from p2pfl.studies.answer import Answer
@@ -114,17 +114,22 @@ class Study(Settings):
         try:
             super().__init__(**terms, **given_first)
         except ValidationError as error:
-            raise InvalidConfig(printable(f"{self.kind}: {_first_problem(error, type(self).model_fields)}")) from error
+            message = printable(f"{self.kind}: {_first_problem(error, type(self).model_fields)}")
+            raise refusal(type(self), error.errors()[0], message) from error
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
         if self.by in self.needs().names():
-            raise ValueError(f"{self.by!r} divides the rows, and so cannot be studied too; remove it from one of them")
+            raise WrongSetting(
+                f"{self.by!r} divides the rows, and so cannot be studied too; remove it from one of them", "by"
+            )
         parse_filter(self.where)
         needs = self.all_needs()
         made = set(self.made_columns())  # the columns that `propensity` adds and this study uses
         if self.propensity and not made:
-            raise ValueError(f"--propensity adds {', '.join(PROPENSITY_COLUMNS)}; use one of them, as in --weights ATE")
+            raise WrongSetting(
+                f"--propensity adds {', '.join(PROPENSITY_COLUMNS)}; use one of them, as in --weights ATE", "propensity"
+            )
         if misused := made & {*needs.categories, *needs.keys}:
             raise ValueError(f"{min(misused)!r} is a number; for strata, write cut({min(misused)}, ...) in a formula")
         return self
@@ -143,6 +148,9 @@ class Study(Settings):
 
     def check(self, rows: Rows) -> None:
         """Raise `InvalidConfig` if a member's own rows do not fit. This runs before it approves."""
+
+    def verify_values(self, name: str, values: Sequence[str]) -> None:
+        """Raise `InvalidConfig` if the proposer's column with these distinct values calls for other terms."""
 
     def warnings(self, rows: Rows) -> list[str]:  # noqa: ARG002
         """Return what a member with these prepared rows should know before it approves."""
@@ -180,7 +188,10 @@ class Study(Settings):
         taken = {*self.needs().names(), self.by}
         columns = [name for name in usable() if name not in taken]
         if not columns:
-            raise InvalidConfig("the table has no further column that this study can use; name some with --columns")
+            raise InvalidConfig(
+                "the table has no further column that this study can use; name some with --columns",
+                settings=("columns",),
+            )
         return self.changed(columns=columns)
 
     def changed(self, **terms: Any) -> Self:
@@ -226,14 +237,18 @@ class Study(Settings):
         """Check that so many members may run the study. One alone reveals nothing to anybody."""
         needed = fewest_members(self.colluders)
         if members > MAX_MEMBERS:
-            raise InvalidConfig(f"a study may have at most {MAX_MEMBERS} members; invite fewer")
+            raise InvalidConfig(f"a study may have at most {MAX_MEMBERS} members; invite fewer", settings=("members",))
         if self.on_shares or self.epsilon is not None:  # Secret shares or noise protect a member among any number.
             return
         if 1 < members < needed and self.detail():
-            raise InvalidConfig(f"this study shows small cells, so it needs at least {needed} members, not {members}")
+            raise InvalidConfig(
+                f"this study shows small cells, so it needs at least {needed} members, not {members}", settings=HOW_MANY
+            )
         if 1 < members < needed and not self.open_sums:
             who = "each of two members learns the other's sums" if members == 2 else "colluders learn another's sums"
-            raise InvalidConfig(f"{who}; take at least {needed} members, or allow it with --open-sums")
+            raise InvalidConfig(
+                f"{who}; take at least {needed} members, or allow it with --open-sums", settings=HOW_MANY
+            )
 
     def prepare(self, rows: Rows) -> Prepared:
         """Return the rows that take part: those that meet the filter, and have all values that the study needs.
@@ -247,9 +262,11 @@ class Study(Settings):
         # With a filter a member may have few rows, or none: a children's hospital need not stop a study of the old.
         complete = _complete_rows(rows, self.all_needs().complete, least=0 if self.where else self.min_rows)
         if self.by and len(complete[self.by].listed_levels) > MAX_GROUPS:
-            raise InvalidConfig(f"column {self.by!r} has more than {MAX_GROUPS} values; divide the rows by another")
+            raise InvalidConfig(
+                f"column {self.by!r} has more than {MAX_GROUPS} values; divide the rows by another", settings=("by",)
+            )
         for name, column in complete.items():
-            verify_size(f"column {name!r}", column.values)
+            verify_size(f"column {name!r}", column.values, column=name)
         self.check(complete)
         warnings = row_warnings(rows, self.all_needs().complete)
         return Prepared(complete, dropped=count(rows) - count(complete), warnings=tuple(warnings))
@@ -347,8 +364,13 @@ def _complete_rows(rows: Rows, names: Iterable[str], least: int) -> Rows:
         return take(rows, is_complete)
     which = "are there"
     advice = WITHOUT_MEMBER
+    most_missing = ""
     if count(rows) >= least:
         most_missing = max(is_missing, key=lambda name: is_missing[name].sum())
         which = f"have all values, and most lack {most_missing!r}"
         advice = f"leave that column out, or {advice}"
-    raise InvalidConfig(f"only {is_complete.sum()} rows {which}; each member needs at least {least}, so {advice}")
+    raise InvalidConfig(
+        f"only {is_complete.sum()} rows {which}; each member needs at least {least}, so {advice}",
+        settings=() if most_missing else ("min_rows", "dataset"),
+        column=most_missing,
+    )

@@ -47,8 +47,13 @@ Measured on members' held-out rows of six tables: with 10, the noise of the step
 class NoDraft(InvalidConfig):
     """The tables hold too little to draft the target, or any input. Terms that are written by hand would do."""
 
-    def __init__(self, problem: str, *, advice: str = "", is_of_target: bool) -> None:
-        super().__init__(problem, advice=advice)
+    def __init__(self, problem: str, *, advice: str = "", is_of_target: bool, file: str = "") -> None:
+        super().__init__(
+            f"{file}: {problem}" if file else problem,
+            advice=advice,
+            settings=("target",) if is_of_target else ("columns",),
+            brief=f"{problem}; {advice}",
+        )
         self.is_of_target = is_of_target
 
 
@@ -78,7 +83,7 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     if not drafted_inputs:
         reasons = "; ".join(notes) or "it has none but the target"
         advice = "add a column, or more rows"
-        raise NoDraft(f"{first_file}: no column can be an input; {reasons}", advice=advice, is_of_target=False)
+        raise NoDraft(f"no column can be an input; {reasons}", advice=advice, is_of_target=False, file=first_file)
     terms = validate(TableTerms, {"target": drafted_target, "columns": drafted_inputs}, first_file)
     review = [target_note, *notes]
     if (width := InputLayout.of(terms).width) > MANY_INPUTS:
@@ -163,9 +168,9 @@ class _Member:
         column = self.find(name)
         if column is None:
             names = ", ".join(list(self.summary.columns)[:20])
-            raise InvalidConfig(f"{self.file}: there is no column {name!r}; the columns are {names}")
+            raise InvalidConfig(f"there is no column {name!r}; the columns are {names}", column=name).at(self.file)
         if column.kind == "unused":
-            raise InvalidConfig(f"{self.file}: column {name!r} {column.why}")
+            raise InvalidConfig(f"column {name!r} {column.why}", column=name).at(self.file)
         return column
 
     def find(self, name: str) -> ColumnSummary | None:
@@ -180,8 +185,8 @@ def _draft_target(members: Sequence[_Member], target: str) -> tuple[dict[str, An
     """Return the terms of the target, and a note on them. Raises if a member lacks the column."""
     for member in members:
         if (column := member.find(target)) and column.kind == "unused":
-            problem = f"{member.file}: column {target!r} {column.why}"
-            raise NoDraft(problem, advice="correct it, or choose another target", is_of_target=True)
+            problem = f"column {target!r} {column.why}"
+            raise NoDraft(problem, advice="correct it, or choose another target", is_of_target=True, file=member.file)
     summaries = [member.needed(target) for member in members]
     terms, remark = _target_terms(summaries, target)
     return terms, Note("target", remark, target)
@@ -195,7 +200,7 @@ def _refuse_column(name: str, members: Sequence[_Member], review: Sequence[Note]
     """Raise the error that says why a column could not be drafted."""
     for member in members:
         member.needed(name)  # This raises a more exact error if the column is missing or unusable in one file.
-    raise InvalidConfig(next(note for note in review if note.column == name))
+    raise InvalidConfig(next(note for note in review if note.column == name), column=name)
 
 
 def training_for(terms: TableTerms) -> dict[str, Any]:

@@ -29,6 +29,7 @@ class Fault:
         reason: what is wrong with each of these rows, in a few words.
         setting: the key of `reading` that the advice names, if any.
         needs_wider_range: whether the advice is to correct the numbers or to widen the range.
+        column: the column that it is about, if known.
     """
 
     problem: str
@@ -37,6 +38,7 @@ class Fault:
     reason: str = ""
     setting: str | None = None
     needs_wider_range: bool = False
+    column: str = ""
 
     @property
     def line(self) -> str:
@@ -47,8 +49,10 @@ class Fault:
 class UnclearReading(InvalidConfig):
     """A file can be read in two ways. `setting` is the key of `reading` that chooses one."""
 
-    def __init__(self, problem: str, *, advice: str = "", setting: str | None = None) -> None:
-        super().__init__(problem, advice=advice)
+    def __init__(
+        self, problem: str, *, advice: str = "", setting: str | None = None, column: str = "", brief: str = ""
+    ) -> None:
+        super().__init__(problem, advice=advice, column=column, brief=brief)
         self.setting = setting
 
 

@@ -25,11 +25,11 @@ def name_faults(names: Sequence[str], wanted: Collection[str]) -> Iterator[Fault
     spare = sorted(counts.keys() - set(wanted))
     for name in wanted:
         if counts[name] > 1:
-            yield Fault(f"column {name!r} occurs twice", "rename one")
+            yield Fault(f"column {name!r} occurs twice", "rename one", column=name)
         elif not counts[name]:
             similar = _similar_name(name, spare)
             question = "add it, or" if similar is None else f"is it {quoted(similar)}?"
-            yield Fault(f"there is no column {name!r}", f"{question} {rename_advice(name, similar)}")
+            yield Fault(f"there is no column {name!r}", f"{question} {rename_advice(name, similar)}", column=name)
 
 
 def _similar_name(name: str, names: Sequence[str]) -> str | None:

@@ -35,4 +35,11 @@ def verify_settled(place: object, notes: Iterable[Note], options: ReadOptions) -
     further = dict.fromkeys(name for note in stops for name in note.columns if name not in first.columns[:1])
     if further:
         advice += f"; then check {', '.join(list(further)[:10])}"
-    raise UnclearReading(f"{place}: {problem}", advice=advice.removeprefix("; "), setting=first.setting or "allow")
+    advice = advice.removeprefix("; ")
+    raise UnclearReading(
+        f"{place}: {problem}",
+        advice=advice,
+        setting=first.setting or "allow",
+        column=next(iter(first.columns), ""),
+        brief=f"{problem}; {advice}",
+    )

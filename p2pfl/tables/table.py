@@ -142,7 +142,7 @@ def read_table(
     read = read_each(file_to_check, terms, lambda column: column)
     faults = list(shape_faults(file_to_check, sorted(terms)))
     for column in read:
-        faults += column.faults
+        faults += [replace(fault, column=column.name) for fault in column.faults]
     _refuse_faults(path, faults, every_row=every_row)
     if texts is None:
         texts = [name for name in file.names if name not in terms and name not in file.twice]
@@ -183,16 +183,18 @@ def _refuse_faults(path: Path, faults: Sequence[Fault], *, every_row: bool) -> N
     refused = [fault for fault in faults if fault.rows is None] if every_row else faults
     if refused:
         more = f" (and {len(refused) - 1} more)" if len(refused) > 1 else ""
-        raise InvalidConfig(f"{path}: {refused[0].line}{more}")
+        raise InvalidConfig(f"{refused[0].line}{more}", column=refused[0].column).at(path)
 
 
 def _texts(path: Path, file: Columns, name: str) -> CompactList[str]:
     """Return a column's cells as text."""
     columns = file.named_as([name])  # finds the column also in another letter case
     if name not in columns.names:
-        raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
+        raise InvalidConfig(
+            f"there is no column {name!r}; the columns are {', '.join(columns.names[:20])}", column=name
+        ).at(path)
     if name in columns.twice:
-        raise InvalidConfig(f"{path}: column {name!r} occurs twice; rename one")
+        raise InvalidConfig(f"column {name!r} occurs twice; rename one", column=name).at(path)
     return columns.cell_texts(name)
 
 

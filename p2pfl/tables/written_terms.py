@@ -39,7 +39,8 @@ def draft_around(written: Mapping[str, Any], path: Path, target: str, options: R
     try:
         draft = draft_columns({str(path): described}, target)
     except NoDraft as error:
-        raise InvalidConfig(error.problem, advice=WRITE_TARGET if error.is_of_target else WRITE_COLUMN) from error
+        advice = WRITE_TARGET if error.is_of_target else WRITE_COLUMN
+        raise InvalidConfig(error.problem, advice=advice, settings=error.settings, brief=error.brief) from error
     review = [note for note in draft.review if note.column not in defined or not _is_about_guess(note)]
     review += [
         Note("review", f"has one value in your table; {WRITE_COLUMN}", name)

@@ -12,7 +12,7 @@ from pydantic import Field, model_validator
 
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import Settings
+from p2pfl.core.settings import Settings, WrongSetting
 from p2pfl.vertical.id_hashes import HASHES
 from p2pfl.vertical.term_types import (
     LISTED,
@@ -165,7 +165,10 @@ class VerticalTerms(Settings):
         partners = sorted(set(members) - {self.holder})
         for name in self.partner_columns or ():
             if name not in partners:
-                raise InvalidConfig(f"--partner-columns {name}: is no partner; name one of {', '.join(partners)}")
+                raise InvalidConfig(
+                    f"--partner-columns {name}: is no partner; name one of {', '.join(partners)}",
+                    settings=("partner_columns",),
+                )
 
     def rules_by_id_part(self) -> list[list[str]]:
         """Return the `id_rules` of each column of the id, without their numbers."""
@@ -203,15 +206,22 @@ class VerticalTerms(Settings):
         if self.person is not None:
             is_in_id = all(1 <= number <= self.id_parts for number in self.person)
             if self.id_parts == 1 or not is_in_id:
-                raise ValueError("person must have numbers of the columns of an id that has several; use --person")
+                raise WrongSetting(
+                    "person must have numbers of the columns of an id that has several; use --person", "person"
+                )
         try:
             split = self.time_split
         except ValueError as error:
-            raise ValueError(f"held_out_from: {error}") from None
+            raise WrongSetting(f"held_out_from: {error}", "held_out_from", brief=str(error)) from None
         roles = [self.target, self.weights, None if split is None else split.column]
         names = [name.casefold() for name in roles if name is not None]
         if len(set(names)) < len(names):
-            raise ValueError("the target, the weights and the date of held_out_from must be different columns")
+            raise WrongSetting(
+                "the target, the weights and the date of held_out_from must be different columns",
+                "weights",
+                "held_out_from",
+                brief="this column has another role already; choose another",
+            )
         return self
 
     @model_validator(mode="after")
@@ -220,13 +230,13 @@ class VerticalTerms(Settings):
         trains = self.action == "train"
         has_linear_model = self.action in ("train", "transfer") and not self.has_trees
         if self.has_target and self.target is None:
-            raise ValueError(f"{self.aim} needs a target; name its column with --target")
+            raise WrongSetting(f"{self.aim} needs a target; name its column with --target", "target")
         if self.has_trees and self.scheme == "paillier":
             raise ValueError("with Paillier's scheme each tree would take hours; use a scorecard, or ring-lwe")
         if self.action == "count" and self.has_transfer_tags:
-            raise ValueError("tags from transfers would show which ids are counted; leave --tags out")
+            raise WrongSetting("tags from transfers would show which ids are counted; leave --tags out", "tags")
         if self.monotone and self.steps < 2:
-            raise ValueError("monotone bins take one of the steps; give --steps 2 or more")
+            raise WrongSetting("monotone bins take one of the steps; give --steps 2 or more", "steps")
         for keys, applies, where in (
             (["target", "positive", "person", "partner_columns"], self.has_target, "train, transfer and value"),
             (["weights"], trains or self.action == "value", "train and value"),
@@ -239,7 +249,8 @@ class VerticalTerms(Settings):
         ):
             for key in keys:
                 if not applies and getattr(self, key) != type(self).model_fields[key].default:
-                    raise ValueError(f"{key} applies only to {where}; leave it out")
+                    brief = "does not apply to what this job does; leave it empty"
+                    raise WrongSetting(f"{key} applies only to {where}; leave it out", key, brief=brief)
         return self
 
 
@@ -251,7 +262,7 @@ class VerticalCharter(BaseCharter):
     @model_validator(mode="after")
     def _check_roles(self) -> Self:
         if not 2 <= len(self.members) <= MAX_MEMBERS:
-            raise ValueError(f"a vertical job has 2 to {MAX_MEMBERS} members; choose them with --member")
+            raise WrongSetting(f"a vertical job has 2 to {MAX_MEMBERS} members; choose them with --member", "members")
         if self.vertical.holder not in self.names():
             raise ValueError("the label holder is not a member of the job")
         return self
@@ -287,7 +298,10 @@ def with_picked_columns(choices: Choices, terms: VerticalTerms, member: str) -> 
         return choices
     for name in choices.columns:
         if name not in picked:
-            raise InvalidConfig(f"columns: {terms.holder} has not picked {name!r}; leave it out, or ask for a new job")
+            raise InvalidConfig(
+                f"columns: {terms.holder} has not picked {name!r}; leave it out, or ask for a new job",
+                settings=("columns",),
+            )
     return choices.model_copy(update={"columns": choices.columns or tuple(dict.fromkeys(picked))})
 
 

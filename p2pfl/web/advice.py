@@ -23,6 +23,10 @@ _OPTION_VALUE = r" [A-Z]{3,}\b| columns=A,B| more-steps| trees| transfers| [0-9a
 """What messages write after an option: a placeholder such as COLUMN, a fixed value, or a job's id."""
 _OPTION = re.compile(rf"(?<![A-Za-z0-9_-])--([a-z][a-z-]*)({_OPTION_VALUE})?")
 """An option's name and its value. The label of the field replaces both."""
+_LIST = re.compile(r"--levels ([^;=]{1,200})=([\w.,-]*\w)")
+"""The values of a column, which are either placeholders or meant to be typed."""
+_REPEATED_LEVELS = re.compile(r"--levels(?: --levels)+")
+_OF_THIS_MEMBER = re.compile(r"\b([Tt])his member's")
 _COMMAND = re.compile(r"`p2pfl [^`]*`|\bp2pfl (?:jobs|data|predict|serve|ledger)\b")
 _SEPARATOR = re.compile(r"([.;] |[。\N{FULLWIDTH SEMICOLON}])")
 
@@ -39,6 +43,7 @@ def for_people(language: str, message: str, verbatim: Collection[str] = (), fiel
 
 def _without_command_line(language: str, message: str, fields: Sequence[Field]) -> str:
     translated = message.replace("`p2pfl serve` fetches", "your peer fetches")
+    translated = _OF_THIS_MEMBER.sub(lambda found: "Your" if found[1] == "T" else "your", translated)
     # The parts are clauses and their separators in turn. The first clause says what is wrong, so it always stays.
     parts = _SEPARATOR.split(translated)
     text = _COMMAND.sub("p2pfl", parts[0])
@@ -49,12 +54,29 @@ def _without_command_line(language: str, message: str, fields: Sequence[Field]) 
         elif pointer not in text:
             text += separator + pointer
     labels = _labels() | {field.key: field.label for field in fields}
+    text = _REPEATED_LEVELS.sub("--levels", _LIST.sub(_as_typed, text))
+    text = _with_choices_named(language, text, (*fields, *forms.all_fields()))
     return _OPTION.sub(lambda option: f"“{_label_of(option[1], labels, language)}”", text)
 
 
-def keys_in(message: str) -> list[str]:
-    """Return the keys of the fields whose options a message names."""
-    return [_key_of(option) for option, _ in _OPTION.findall(message)]
+def _as_typed(found: re.Match[str]) -> str:
+    """Return the option for a list of values, with the line that its field takes unless that has only placeholders."""
+    column, values = found.groups()
+    return "--levels" if values.startswith("A,B") else f"--levels ({column} = {values.replace(',', ', ')})"
+
+
+def _with_choices_named(language: str, text: str, fields: Sequence[Field]) -> str:
+    """Put the label of each choice, such as that of `--family linear`, before its option."""
+
+    def named(found: re.Match[str]) -> str:
+        option, value = found.groups()
+        lists = (each.choices or {} for each in fields if each.kind == "choice" and each.key == _key_of(option))
+        choice = next((choices[value] for choices in lists if value in choices), None)
+        if choice is None:
+            return found[0]
+        return translate(language, "“{choice}” under {field}", choice=translate(language, choice), field=f"--{option}")
+
+    return re.sub(r"--([a-z-]+) ([A-Za-z][A-Za-z-]*)", named, text)
 
 
 def has_field(option: str) -> bool:

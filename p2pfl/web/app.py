@@ -8,9 +8,10 @@
 | `content.py`, `outcomes.py`, `verdict.py` | read it from the member's folder; say a verdict plainly |
 | `buttons.py` | what is decided; `forms.py` and `approval.py` have the fields |
 | `terms.py`, `term_labels.py`, `form_errors.py` | the signed terms in words; the field that an error is about |
+| `keyboard.py`, `sent_forms.py` | signs as people type them; Back to a form that was sent |
 | `news.py`, `downloads.py` | what a stale page has missed; a result's files, from `p2pfl export` |
 | `families.py` | what differs between a training, a study and a vertical job |
-| `language.py`, `advice.py` | Chinese; messages without the command line's words |
+| `language.py`, `result_words.py`, `advice.py` | Chinese; messages without the command line's words |
 """
 
 import sys
@@ -22,7 +23,7 @@ from pathlib import Path
 from urllib.parse import parse_qs
 
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route, Router
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
@@ -36,6 +37,7 @@ from p2pfl.web.guard import Admission, Guard
 from p2pfl.web.job_screen import job_screen
 from p2pfl.web.language import LANGUAGES
 from p2pfl.web.rendering import render, style_sheet
+from p2pfl.web.sent_forms import SentForms
 from p2pfl.web.visit import NotAllowed, Visit
 
 MAX_IDLE = 4
@@ -50,6 +52,7 @@ def application(config: Path, signer: Signer) -> Guard:
     """Return the page of the member with this `peer.toml`, as an ASGI application."""
     readers = _Readers(config, signer)
     buttons = Buttons()
+    sent = SentForms()
     table: list[tuple[str, str, Screen]] = [
         ("GET", "", screens.overview),
         ("GET", "inbox", screens.inbox),
@@ -72,7 +75,7 @@ def application(config: Path, signer: Signer) -> Guard:
     ]
     routes = [Route("/", _entrance, methods=["GET", "POST"])]
     for method, path, screen in table:
-        routes.append(Route(f"/{{language}}/{path}", partial(_respond, readers, screen), methods=[method]))
+        routes.append(Route(f"/{{language}}/{path}", partial(_respond, readers, sent, screen), methods=[method]))
     with readers.lend() as consortium:
         access = Access(consortium.file.home.path)
     return Guard(access, Router(routes, redirect_slashes=False))
@@ -113,16 +116,21 @@ def _entrance(request: Request) -> Response:
     return RedirectResponse(f"{request.scope['admission'].root}/{language}/", 303)
 
 
-def _respond(readers: _Readers, screen: Screen, request: Request) -> Response:
+def _respond(readers: _Readers, sent: SentForms, screen: Screen, request: Request) -> Response:
     """Run a screen or a button. Whatever goes wrong in it is shown as one line."""
     admission: Admission = request.scope["admission"]
     language = request.path_params["language"] if request.path_params["language"] in LANGUAGES else "en"
-    fields = admission.form if request.method == "POST" else request.scope["query_string"]
+    is_sent = request.method == "POST"
+    fields = admission.form if is_sent else request.scope["query_string"]
     try:
         with readers.lend() as consortium:
             _verify_not_restored(consortium)
             consortium.act_for(admission.person.name)
-            return screen(Visit(request, admission, consortium, language, parse_qs(fields.decode(errors="replace"))))
+            visit = Visit(request, admission, consortium, language, parse_qs(fields.decode(errors="replace")), is_sent)
+            if not is_sent:
+                return sent.recall(visit) or screen(visit)
+            answer = screen(visit)
+            return sent.redirect(visit, answer) if isinstance(answer, HTMLResponse) else answer
     except NotAllowed as error:
         status, why = 403, str(error)
     except P2pflError as error:

@@ -123,7 +123,7 @@ class Buttons:
         except NotAllowed:
             raise
         except P2pflError as error:
-            return job_screen(visit, 400, error=str(error))
+            return job_screen(visit, 400, error=error)
         return visit.go(f"jobs/{job.id}")
 
     def _decide(self, visit: Visit, job: JobHandle) -> None:
@@ -182,9 +182,9 @@ class Buttons:
             unread.told = told
             return form(visit, 202, unread=unread)
         except NotAllowed as error:
-            return form(visit, 403, error=str(error))
+            return form(visit, 403, error=error)
         except P2pflError as error:
-            return form(visit, 400, error=str(error))
+            return form(visit, 400, error=error)
         return visit.go(f"jobs/{job_id}")
 
     def _proposed_once(self, visit: Visit, arguments: Arguments, told: list[str]) -> str:

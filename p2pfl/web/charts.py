@@ -49,14 +49,17 @@ class Axis:
         return cls(ticks[0], ticks[-1], start, end, ticks, is_logarithmic=True)
 
     @classmethod
-    def over(cls, values: Iterable[float | None], start: float, end: float, *, is_tight: bool = False) -> Axis:
+    def over(
+        cls, values: Iterable[float | None], start: float, end: float, *, is_tight: bool = False, least_step: float = 0
+    ) -> Axis:
         """Return an axis that holds these values, from its first tick to its last.
 
-        If it `is_tight`, and the last tick would leave a visible gap, it ends at the largest value instead.
+        If it `is_tight`, and the last tick would leave a visible gap, it ends at the largest value instead. Ticks are
+        at least `least_step` apart.
         """
         clipped = [max(-_LARGEST, min(each, _LARGEST)) for each in values if each is not None] or [0.0]
         low, high = min(clipped), max(clipped)
-        step = _step_between_ticks(low, high)
+        step = max(_step_between_ticks(low, high), least_step)
         first = math.floor(low / step + 1e-9)  # the margin keeps a rounding error from adding a tick
         last = max(first + 1, math.ceil(high / step - 1e-9))
         ticks = [step * number for number in range(first, last + 1)]
@@ -143,9 +146,9 @@ def _rows_layout(plot: Plot) -> RowsLayout:
 def _curves_layout(plot: Plot) -> CurvesLayout:
     x_values = [value for series in plot.series for value in series.x]
     y_values = [value for series in plot.series for value in series.y]
-    x = Axis.over(x_values, LEFT, RIGHT, is_tight=True)
-    y = Axis.over([*y_values, *_interval_ends(plot)], HEIGHT, TOP)
     is_training = plot.x_label == ROUND
+    x = Axis.over(x_values, LEFT, RIGHT, is_tight=True, least_step=1 if is_training else 0)
+    y = Axis.over([*y_values, *_interval_ends(plot)], HEIGHT, TOP)
     measured = [value for value in y_values if value is not None and abs(value) < _LARGEST]
     longest = max((series.y for series in plot.series), key=len, default=())
     falls = len(longest) > 1 and (longest[-1] or 0) < (longest[0] or 0)  # Logarithms would flatten a rising accuracy.

@@ -11,9 +11,10 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pfl.core.causes import Cause
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import TERMS_FILE, Sign
+from p2pfl.core.ledger import TERMS_FILE, Approve, End, Entry, Sign
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.budget_report import dataset_budgets
@@ -134,7 +135,9 @@ def state_of(view: JobView, me: str) -> Badge:
         return Badge("waits for you", "warn")
     if view.queued_behind:
         return Badge("queued")
-    if view.state is State.REFUSED and me in view.members and me in view.refused:
+    if view.step is not None and view.step.lacks_script:
+        return Badge("waits for your script", "warn")
+    if view.state is State.REFUSED and view.has_left(me):
         return Badge("you have left")
     tones = {State.DONE: "good", State.RUNNING: "busy", State.SIGNING: "busy", State.FAILED: "bad"}
     return Badge(view.state.value, tones.get(view.state, ""))
@@ -152,7 +155,9 @@ def answer_of(view: JobView, name: str, presences: Mapping[str, Badge]) -> Badge
         # After a vertical job, partners go on scoring people. A refusal at that time only ends the scoring.
         if scores_after_end(view.kind) and view.ended.get(name) == "done":
             return Badge("has ended scoring", "warn")
-        return Badge("has left" if name in view.members else "refused", "bad")
+        return Badge("has left" if view.has_left(name) else "refused", "bad")
+    if view.causes.get(name) is Cause.MEMBERS:
+        return Badge("could not go on")
     if name in view.ended:
         outcome = view.ended[name]
         return Badge(outcome, "good" if outcome == "done" else "bad")
@@ -167,6 +172,16 @@ def answer_of(view: JobView, name: str, presences: Mapping[str, Badge]) -> Badge
     if view.state is not State.WAITING:
         return Badge("did not answer")
     return Badge("has not answered" if name in view.received else "not received yet", "warn")
+
+
+def said_no(ledger: Ledger, entry: Entry) -> str:
+    """Return what a `Refuse` means, as `answer_of` words it."""
+    job = ledger.job(entry.job)
+    if job is None or job.proposal is None or job.first(Approve, entry.author) is None:
+        return "refused"
+    end = job.first(End, entry.author)
+    is_scoring = scores_after_end(job.proposal.kind) and end is not None and end.outcome == "done"
+    return "has ended scoring" if is_scoring else "has left"
 
 
 def terms_of(job: JobHandle, dataset: str | None = None) -> Job[Any]:

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -28,6 +28,11 @@ class Export:
     def file(self) -> str:
         """The download's name."""
         return self.name + PASSPORT_SUFFIX if self.is_passport else self.name
+
+    def of_job(self, job_id: str) -> Export:
+        """Return it with a name such as `model-1a2b3c4d.safetensors`."""
+        name = Path(self.name)
+        return replace(self, name=f"{name.stem}-{job_id[:8]}{name.suffix}")
 
     def response(self, job: JobHandle) -> Response:
         """Write the file, and send it. This may load torch, and run the code of the job's task."""

@@ -12,6 +12,7 @@ from p2pfl.core.settings import merged, without_none
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.jobs.kind import Family, Job, OwnJob, Values, family_of, kind_named
+from p2pfl.node.jobs.survey.summary import survey_title
 from p2pfl.node.jobs.training.summary import training_title
 from p2pfl.studies import Cox, MetaAnalysis, Mixed, Regression, Scorecard, Trees
 from p2pfl.studies.catalog import study_of
@@ -281,6 +282,9 @@ class _SurveyPage(FamilyPage):
 
     def is_harmless_again(self, job: Job[Any]) -> bool:
         return True  # Its check reads no row.
+
+    def own_title(self, job: Job[Any]) -> str:
+        return survey_title(job.charter.survey)
 
 
 _PAGES = {

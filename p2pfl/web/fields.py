@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.web.keyboard import listed, with_plain_separators, with_plain_signs
 
 Filled = Mapping[str, Sequence[str]]
 """What a browser has sent: the values of each field."""
 
 FieldKind = Literal[
     "column", "columns", "ordered", "members", "choice", "choices", "text", "lines", "list", "levels", "whole",
-    "number", "flag",
+    "number", "flag", "expression", "pairs",
 ]  # fmt: skip
 """How a field is filled in:
 
@@ -22,6 +23,8 @@ FieldKind = Literal[
     ordered                     several columns, in an order that matters
     text, whole, number         a text, an integer, or any number
     lines                       a text with line breaks
+    expression                  a text with signs and quotes, such as a filter
+    pairs                       a text with columns between separators, such as `shop:returns,basket`
     list                        a text of values with commas
     levels                      a text with a line `COLUMN = A, B` for each column
     flag                        a single checkbox
@@ -57,6 +60,10 @@ class Field:
     is_required: bool = False
     is_rare: bool = False
 
+    def error(self, brief: str) -> InvalidConfig:
+        """Return an error that stands at this field."""
+        return InvalidConfig(f"{self.label}: {brief}", settings=(self.key,), brief=brief)
+
 
 def values_of(fields: Sequence[Field], filled: Filled) -> dict[str, Any]:
     """Return the fields that are not empty, as nested tables.
@@ -71,7 +78,7 @@ def values_of(fields: Sequence[Field], filled: Filled) -> dict[str, Any]:
             section = values.setdefault(table, {}) if table else values
             section[key] = _value(field, given)
         elif field.is_required:
-            raise InvalidConfig(f"{field.label}: {_IF_EMPTY.get(field.kind, 'fill this in')}")
+            raise field.error(_IF_EMPTY.get(field.kind, "fill this in"))
     return values
 
 
@@ -115,7 +122,11 @@ def _value(field: Field, given: list[str]) -> object:
         case "lines":
             return given[0].replace("\r\n", "\n")  # Browsers send each line break as two characters.
         case "list":
-            return _list(given[0])
+            return listed(given[0])
+        case "expression":
+            return with_plain_signs(given[0])
+        case "pairs":
+            return with_plain_separators(given[0])
         case "levels":
             return _levels(field, given[0])
         case "flag":
@@ -128,20 +139,14 @@ def _number(field: Field, text: str) -> float:
         number = int(text) if field.kind == "whole" else float(text)
         if math.isfinite(number):
             return number
-    if field.kind == "whole":
-        raise InvalidConfig(f"{field.label}: must be a whole number")
-    raise InvalidConfig(f"{field.label}: must be a number")
-
-
-def _list(text: str) -> list[str]:
-    return [value.strip() for value in text.replace("\N{FULLWIDTH COMMA}", ",").split(",") if value.strip()]
+    raise field.error("must be a whole number" if field.kind == "whole" else "must be a number")
 
 
 def _levels(field: Field, text: str) -> dict[str, list[str]]:
     levels = {}
-    for line in text.strip().splitlines():
-        column, _, values = (part.strip() for part in line.partition("="))
+    for line in filter(str.strip, text.splitlines()):
+        column, _, values = (part.strip() for part in line.replace("\N{FULLWIDTH EQUALS SIGN}", "=", 1).partition("="))
         if not column or not values or column in levels:
-            raise InvalidConfig(f"{field.label}: write one line for each column, such as region = north, south")
-        levels[column] = _list(values)
+            raise field.error("write one line for each column, such as region = north, south")
+        levels[column] = listed(values)
     return levels

@@ -21,6 +21,7 @@ class Form:
     fields: tuple[Field, ...]
 
 
+_ONE_MORE = "choose at least one more"
 ALL = "Tick none to use all that fit."
 COLUMNS = Field("columns", "Columns", "columns", ALL)
 INPUTS = Field("inputs", "Explained by", "columns", is_required=True)
@@ -37,7 +38,7 @@ PROPENSITY = (
 )
 NOT_MONOTONE = Field("not_monotone", "Numbers with which the risk may rise and fall", "columns", is_rare=True)
 CLUSTER = Field("cluster", "Column that says which rows belong together", "column", is_rare=True)
-TIMES = Field("times", "Survival at these times", "text", "For example: 180, 365")
+TIMES = Field("times", "Survival at these times", "expression", "For example: 180, 365")
 START = Field("start", "Time at which a row enters", "column", is_rare=True)
 COMPETING = Field("competing", "Values that are competing events", "list", is_rare=True)
 EVERY_EVENT = Field("every_event", "The exact curve, which shows the time of each event", "flag", is_rare=True)
@@ -48,10 +49,12 @@ SCALES = {
     "identity": "yes, on the time itself",
 }
 ZPH = Field("zph", "Test proportional hazards", "choice", choices=SCALES)
-PARAMETERS = Field("parameters", "Parameters", "text", "Such as lr=0.01,0.1 epochs=2. Several values make a series.")
+PARAMETERS = Field(
+    "parameters", "Parameters", "expression", "Such as lr=0.01,0.1 epochs=2. Several values make a series."
+)
 ROUNDS = Field("training.rounds", "Rounds", "whole", is_rare=True)
 MORE_ROUNDS = Field("training.rounds", "Further rounds", "whole", is_required=True)
-FORMULA = Field("formula", "Formula", "text", is_required=True)
+FORMULA = Field("formula", "Formula", "expression", is_required=True)
 IN_FORMULA = ("target", "time", "event", "inputs", "random_intercept")
 """The fields from which the page makes a formula."""
 FEWEST = Field("min_members", "Fewest members", "whole", "Leave it empty if all must take part.", is_rare=True)
@@ -73,7 +76,7 @@ LEVELS = Field(
 MERGE_RARE = Field("merge_rare", "Join rare values with the reference", "flag", is_rare=True)
 ROBUST = Field("robust", "Robust errors", "flag", is_rare=True)
 HELD_OUT = Field("held_out", "Share of rows held out", "number", "For example: 0.2", is_rare=True)
-WHERE = Field("where", "Only rows where", "text", "For example: age >= 40 and region != 'north'", is_rare=True)
+WHERE = Field("where", "Only rows where", "expression", "For example: age >= 40 and region != 'north'", is_rare=True)
 STUDY = (
     WHERE,
     Field("complete", "Only rows that also have", "columns", "So that several models get the same rows.", is_rare=True),
@@ -122,7 +125,7 @@ CONTRIBUTIONS = (
 EPSILON = Field(
     "epsilon",
     "Privacy budget (epsilon)",
-    "text",
+    "expression",
     "Leave it empty for 3. A larger one protects each row less, and costs less accuracy. Write none for no "
     "differential privacy.",
 )
@@ -153,10 +156,10 @@ FORMS = {
     ),
     "balance": Form(
         "Balance",
-        "How far groups differ, before and after weighting.",
+        "How far groups differ, before and after weighting. It needs a column with weights, or a propensity model.",
         (
             Field("by", "Column with the groups", "column", is_required=True),
-            replace(WEIGHTS, is_rare=False),
+            replace(WEIGHTS, hint="Either choose one, or name a propensity model below.", is_rare=False),
             *(replace(field, is_rare=False) for field in PROPENSITY),
             COLUMNS,
             *STUDY,
@@ -282,12 +285,12 @@ FORMS = {
             IDS,
             Field("target", "Column to predict", "column", "Only for values and models."),
             OWN_COLUMNS,
-            Field("partner_columns", "Only these columns of a partner", "text", "For example: shop:returns,basket"),
+            Field("partner_columns", "Only these columns of a partner", "pairs", "For example: shop:returns,basket"),
             Field("model", "Kind of joint model", "choice", choices=MODELS, is_rare=True),
             Field("steps", "Scores for each person", "whole", is_rare=True),
             HELD_OUT,
             Field("seed", "Number that draws the held-out rows", "whole", is_rare=True),
-            Field("held_out_from", "Hold out from a date on", "text", "For example: opened=2024-07-01", is_rare=True),
+            Field("held_out_from", "Hold out from a date on", "pairs", "For example: opened=2024-07-01", is_rare=True),
             POSITIVE,
             WEIGHTS,
             Field("options.person", "Columns of the id that name a person", "columns", is_rare=True),
@@ -316,6 +319,8 @@ def all_fields() -> Iterator[Field]:
 def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return a filled form as the content of a job's file, and the proposer's options."""
     values = settings_of((*FORMS[kind].fields, *COMMON), filled)
+    if kind == "balance" and "weights" not in values:
+        raise WEIGHTS.error("choose one, or fill in --propensity")
     options = values.pop("options", {})
     return {"kind": kind, **values}, options
 
@@ -323,6 +328,8 @@ def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:
 def settings_of(fields: Sequence[Field], filled: Filled) -> dict[str, Any]:
     """Return filled fields as the keys of a job's file, with the proposer's own choices under `options`."""
     values = values_of(fields, filled)
+    if "event" in values and values["event"] == values.get("time"):
+        raise EVENT.error("this column is the time; choose one that says whether the event happened")
     if "inputs" in values:
         _make_formula(values)
     elif "columns" in values:
@@ -372,7 +379,9 @@ def _parts_of(formula: str) -> dict[str, Any]:
 def _make_formula(values: dict[str, Any]) -> None:
     outcome = [values.pop(key) for key in ("target", "time", "event") if key in values]
     cluster = values.pop("random_intercept", None)
-    terms = [_in_formula(name) for name in values.pop("inputs") if name not in (*outcome, cluster)] or ["1"]
+    terms = [_in_formula(name) for name in values.pop("inputs") if name not in (*outcome, cluster)]
+    if not terms:
+        raise INPUTS.error(_ONE_MORE)
     if cluster is not None:
         terms.append(f"(1 | {_in_formula(cluster)})")
     values["formula"] = f"{' + '.join(map(_in_formula, outcome))} ~ {' + '.join(terms)}"
@@ -382,7 +391,7 @@ def _leave_out_outcome(values: dict[str, Any]) -> None:
     # People tick all columns, and mean all but the one to predict or to group by.
     values["columns"] = [name for name in values["columns"] if name not in (values.get("target"), values.get("by"))]
     if not values["columns"]:
-        raise InvalidConfig(f"{COLUMNS.key}: choose at least one more")
+        raise COLUMNS.error(_ONE_MORE)
 
 
 def _choose_weights(values: dict[str, Any]) -> None:
@@ -391,7 +400,7 @@ def _choose_weights(values: dict[str, Any]) -> None:
     if "propensity" not in values:
         return
     if "weights" in values and values["weights"] != estimand:  # The form names a column of weights too.
-        raise InvalidConfig(f"{WEIGHTS.label}: a propensity model gives the weights; leave it empty")
+        raise WEIGHTS.error("a propensity model gives the weights; leave it empty")
     values["weights"] = estimand
 
 
@@ -399,13 +408,14 @@ def _choose_contributions(values: dict[str, Any]) -> None:
     if values.pop("with_contributions", False):
         values.setdefault("contributions", {})
     elif "contributions" in values:
-        raise InvalidConfig(
-            f"{CONTRIBUTIONS[0].key}: a fee and a price apply only with contributions",
-            advice="tick that box, or leave them empty",
+        raise CONTRIBUTIONS[0].error(
+            "a fee and a price apply only with contributions; tick that box, or leave them empty"
         )
 
 
 def _in_formula(name: str) -> str:
     if "`" in name:
-        raise InvalidConfig(f"the column {name!r} has a ` in its name, which no formula can hold; rename it")
+        raise InvalidConfig(
+            f"the column {name!r} has a ` in its name, which no formula can hold; rename it", column=name
+        )
     return name if name.isalpha() or (name.isascii() and name.isidentifier()) else f"`{name}`"

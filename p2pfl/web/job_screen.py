@@ -210,7 +210,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
         details.presences = content.presences(terms, view, me)
     elif view.waits_for_you and dataset:
         # If this member has to approve the job a second time, a fresh form starts with its earlier choices.
-        if visit.request.method != "POST":
+        if not visit.is_sent:
             visit.filled = {**earlier_options(terms), **visit.filled}
         details.fields = page.option_fields(visit.consortium, terms, dataset)
         if page.approver_chooses_columns:

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from importlib.resources import files
 
+from pydantic import BaseModel
+
 LANGUAGES = ("en", "zh")
 LONGEST_TRANSLATED = 4000
 """A longer text stays English, so that another member's words cannot keep the patterns busy."""
@@ -25,9 +27,11 @@ NESTING = 4
 
 _WORD = r"([^\s;]{0,200}[^\s;.,:])"
 """Matches the gap `{}`: a word, without the punctuation that follows it."""
-_TEXT = r"((?:(?!\. )[^;]){1,2000}?)"
+_PERIOD = r"(?<! \.\.)\. "
+"""Matches the end of a sentence, and not the dots of a range such as `15 ... 83`."""
+_TEXT = rf"((?:(?!{_PERIOD})[^;]){{1,2000}}?)"
 """Matches the gap `{*}`: as little text as possible, with no semicolon and no end of a sentence in it."""
-_END_OF_CLAUSE = r"([.;] |\.?$)"
+_END_OF_CLAUSE = rf"({_PERIOD}|; |\.?$)"
 """Matches a period or semicolon with its space, or the end of the text."""
 _SEVERAL_WORDS = re.compile(r"\S[ ;]|--")
 _FIRST_LETTER = 0xF0000
@@ -84,12 +88,14 @@ def around(text: str, verbatim: Collection[str], rewrite: Callable[[str], str]) 
 
 
 def texts_in(value: object) -> Iterator[str]:
-    """Yield the keys and the texts of a value of JSON, for `verbatim`."""
+    """Yield the texts in a job's terms, for `verbatim`. Keys count only in plain tables, where users choose them."""
     if isinstance(value, str):
         yield value
+    elif isinstance(value, BaseModel):
+        yield from texts_in([each for _, each in value])
     elif isinstance(value, dict):
         yield from texts_in([*value, *value.values()])
-    elif isinstance(value, list):
+    elif isinstance(value, list | tuple):
         for each in value:
             yield from texts_in(each)
 

@@ -69,7 +69,8 @@ def verify_request(arguments: dict[str, Any]) -> None:
     if not is_allowed:
         # Nothing makes some kinds harmless. With the others, the page marks the field that does the harm.
         if page.is_harmless({}, ALLOWED_KEYS) and (harmful := sorted(_set_keys(settings) - ALLOWED_KEYS)):
-            raise NotAllowed(f"{harmful[0]}: this setting can aim at single rows; {BOTH_ROLES}")
+            brief = f"this setting can aim at single rows; {BOTH_ROLES}"
+            raise NotAllowed(f"{harmful[0]}: {brief}", settings=(harmful[0],), brief=brief)
         raise NotAllowed(f"This job matches people, or has a setting that can aim at single rows; {BOTH_ROLES}")
     page.verify_settings({"kind": kind, **settings}, given.get("min_members") or len(given.get("members", ())) + 1)
 
@@ -117,4 +118,6 @@ def verify_job(job: OwnJob[Any], checked: Checked) -> None:
         raise NotAllowed(f"This job carries a script; {BOTH_ROLES}")
     # Noise bounds what one training shows. Without a total budget, many trainings together could show anything.
     if judgment.verdict is Verdict.BOUNDED and job.dataset.limits.epsilon is None:
-        raise NotAllowed(f"This is a training job, and the dataset has no privacy budget; {BOTH_ROLES}")
+        raise NotAllowed(
+            f"This is a training job, and the dataset has no privacy budget; {BOTH_ROLES}", settings=("dataset",)
+        )

@@ -84,6 +84,7 @@ class Outcome:
         statement: what each member has contributed to a training, if the job measured that.
         comparing: how a table's model compares with the member's own models, or why that is not known.
         join_round: the number of rounds after which the members of a graph average in one group.
+        measured_round: while a training runs, the round after which `figures` were measured; 0 before the first.
         algorithm: the name of a training's algorithm.
         gain: what a script's model gains over training alone, once `p2pfl run --alone` has measured that.
     """
@@ -99,6 +100,7 @@ class Outcome:
     exported: Export | None = None
     comparing: ComparisonState | None = None
     join_round: int | None = field(default=None, kw_only=True)
+    measured_round: int | None = field(default=None, kw_only=True)
     algorithm: str = field(default="", kw_only=True)
     gain: Gain | None = field(default=None, kw_only=True)
 
@@ -137,7 +139,7 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
             own = _own_metrics(charter, run)
             plots = metric_plots(charter, run, own)
             figures = [] if plots and plots[0].title == TITLE else _own_figures(own)
-            return Outcome(figures, plots=plots, join_round=charter.join_round)
+            return Outcome(figures, plots=plots, join_round=charter.join_round, measured_round=max(own, default=None))
     return Outcome()
 
 
@@ -167,6 +169,7 @@ def outcome_of(job: JobHandle, read_result: Callable[[JobHandle], Outcome], *, c
     outcome.warnings += warnings_on_starts(own_job.folder, own_job.dataset)
     if checks_data:
         outcome.notes += notes_on_change(own_job.folder, own_job.dataset, quickly=True)
+    _name_after_job(outcome, job.id)
     if outcome.exported is None:
         file = job.consortium.file
         text = partial(passport_text, file, job.consortium.signer, file.find(job.id), ())
@@ -175,6 +178,19 @@ def outcome_of(job: JobHandle, read_result: Callable[[JobHandle], Outcome], *, c
         passport = replace(outcome.exported, is_passport=True)
         outcome.files[passport.file] = passport
     return outcome
+
+
+def _name_after_job(outcome: Outcome, job_id: str) -> None:
+    """Put the job's id into the names of the exports. A passport names its model, and people keep all in one folder."""
+    files: dict[str, Download] = {}
+    for name, source in outcome.files.items():
+        if isinstance(source, Export):
+            export = source.of_job(job_id)
+            files[export.file] = export
+        else:
+            files[name] = source
+    outcome.files = files
+    outcome.exported = outcome.exported and outcome.exported.of_job(job_id)
 
 
 def of_survey(own_job: OwnJob[Any]) -> Outcome:
@@ -186,9 +202,9 @@ def of_survey(own_job: OwnJob[Any]) -> Outcome:
 
 
 def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
-    outcome = progress_of(job.consortium, job.id)
+    outcome = replace(progress_of(job.consortium, job.id), measured_round=None)
     if (training := own_job.charter.training).rounds:
-        outcome.algorithm = "fedavg" if training.traits.is_fedavg else training.algorithm
+        outcome.algorithm = training.algorithm_name
     model = own_job.folder / RUN_FOLDER / MODEL_FILE
     if model.exists():
         _add_model(outcome, own_job.charter, model.parent)

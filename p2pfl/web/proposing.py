@@ -16,7 +16,7 @@ from typing import Any
 
 from starlette.responses import Response
 
-from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.errors import InvalidConfig, P2pflError, about_settings
 from p2pfl.core.terms.series import grid_from
 from p2pfl.node.consortium.dataset_choice import kept_dataset
 from p2pfl.node.consortium.dataset_names import other_budgets
@@ -28,7 +28,7 @@ from p2pfl.web.families import page_of
 from p2pfl.web.fields import TICKED, Field, filled_from, values_of
 from p2pfl.web.job_screen import approved_dataset
 from p2pfl.web.language import translate
-from p2pfl.web.terms import OF_EACH_CONTINUATION, Term, proposal_in, sheet_of
+from p2pfl.web.terms import OF_EACH_CONTINUATION, Term, proposal_in, sheet_of, shown_title
 from p2pfl.web.visit import NO_SUCH_PAGE, Visit
 
 AGAIN = "Propose again"
@@ -100,9 +100,8 @@ def asks_for_form(visit: Visit) -> bool:
 def verify_own_rows(job: OwnJob[Any], checked: Checked) -> None:
     """Refuse a filter that leaves the proposer no row. Most are typing errors, and all would approve in vain."""
     if any(note.startswith("0 rows take part") for note in checked.notes):
-        raise InvalidConfig(
-            f"{forms.WHERE.key}: no row of {job.dataset.name} meets this",
-            advice="correct it, or have a member with such rows propose the job",
+        raise forms.WHERE.error(
+            f"no row of {job.dataset.name} meets this; correct it, or have a member with such rows propose the job"
         )
 
 
@@ -119,7 +118,7 @@ def _show_with_earlier(
     """Show a form that begins with an earlier job's choices, and beside it that job's terms which have no field."""
     earlier = visit.job()
     job = content.terms_of(earlier)
-    if visit.request.method != "POST":
+    if not visit.is_sent:
         visit.filled = {**_earlier_choices(job, fields), "members": members, **visit.filled}
     sheet = sheet_of(visit.consortium.file, job)
     shown = {field.label for field in fields}
@@ -136,7 +135,7 @@ def _show_with_earlier(
 
     values = {
         "heading": translate(visit.language, heading),
-        "about": earlier.title,
+        "about": shown_title(visit.language, visit.consortium.file, earlier.id),
         "fields": fields,
         "staying": (staying(sheet.main), staying(sheet.others)),
         "drops_fees": heading == CONTINUE and job.charter.contributions is not None,
@@ -172,7 +171,8 @@ def _changes(visit: Visit, fields: list[Field]) -> dict[str, Any]:
     changes = _differing(forms.settings_of(of_terms, earlier), forms.settings_of(of_terms, filled))
     if "parameters" in changes:
         visit.verify_approver()  # Nobody has judged what other values make the script reveal.
-        changes["parameters"] = grid_from(changes["parameters"].split())
+        with about_settings(forms.PARAMETERS.key):
+            changes["parameters"] = grid_from(changes["parameters"].split())
     if changes.get("contributions", {}) is None:
         changes["contributions"] = False
 
@@ -223,7 +223,7 @@ def _show(visit: Visit, status: int, kind: str, dataset: str, values: dict[str, 
         if page_of(kind).offers_derived_columns:
             columns += content.derived_columns_of(visit.consortium, dataset)
     except P2pflError as error:
-        values.setdefault("error", str(error))
+        values.setdefault("error", error)
     form_id = secrets.token_hex(8)  # With it, a form that is sent twice proposes only one job.
     values = {"staying": None, "drops_fees": False} | values
     return visit.show("form", status, dataset=dataset, columns=columns, once=form_id, **values)

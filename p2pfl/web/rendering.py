@@ -19,12 +19,14 @@ from starlette.responses import HTMLResponse, Response
 
 from p2pfl.core.ledger import Entry
 from p2pfl.core.text import printable, rounded_up
+from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.studies.answer import number_text
 from p2pfl.web import charts, content, forms
 from p2pfl.web.advice import for_people
 from p2pfl.web.fields import has_values
 from p2pfl.web.form_errors import placed
 from p2pfl.web.language import reword, translate
+from p2pfl.web.result_words import cell_text, label
 from p2pfl.web.terms import label_of
 
 LIVE_SCRIPT = Markup(files("p2pfl.web").joinpath("templates/live.js").read_text("utf-8"))  # noqa: S704 - our own
@@ -71,6 +73,7 @@ TEMPLATES.filters |= {
     "lines": _lines,
     "number": number_text,
     "time": lambda seconds: datetime.fromtimestamp(seconds).astimezone().strftime("%Y-%m-%d %H:%M %Z"),
+    "sentence": lambda text: text[:1].upper() + text[1:],
     "exact": Markup.escape,  # Bypasses `_as_text`, for a form's value that must be submitted unchanged.
 }
 
@@ -84,6 +87,8 @@ def render(screen: str, language: str, status: int, values: dict[str, Any]) -> R
     * `reword` translates a message that the rest of the program has written, such as an error;
     * `advise` is like `reword`, and also removes commands and options, which a visitor cannot use;
     * `in_english` is like `advise`, but always gives English;
+    * `label` is like `reword`, for a word of p2pfl's own that the terms may have too, such as "round";
+    * `cell_text` returns a cell of a result's table, and translates it if it is such a word;
     * `placed` is like `advise`, and finds the field of a form that an error is about.
     """
     verbatim = _users_texts(values)
@@ -92,6 +97,8 @@ def render(screen: str, language: str, status: int, values: dict[str, Any]) -> R
         "_": partial(translate, language),
         "reword": partial(reword, language, verbatim=verbatim),
         "advise": partial(for_people, language, verbatim=verbatim),
+        "label": partial(label, language, verbatim),
+        "cell_text": partial(cell_text, language, verbatim),
         "placed": partial(placed, language, verbatim),
         "in_english": partial(for_people, "en", verbatim=verbatim),
     }
@@ -104,9 +111,14 @@ def _users_texts(values: dict[str, Any]) -> frozenset[str]:
     return frozenset(values.get("columns", ())).union(verdict.names if verdict else ())
 
 
-def entry_text(language: str, entry: Entry, people: dict[str, str]) -> str:
+def entry_text(language: str, ledger: Ledger, entry: Entry, people: dict[str, str]) -> str:
     """Return what the screens say of an entry of the ledger, without markup."""
-    values = {"entry": entry, "people": people, "_": partial(translate, language)}
+    values = {
+        "entry": entry,
+        "people": people,
+        "said_no": partial(content.said_no, ledger),
+        "_": partial(translate, language),
+    }
     return Markup(TEMPLATES.get_template("entry.html").render(values)).striptags()  # noqa: S704 - Jinja has escaped it
 
 

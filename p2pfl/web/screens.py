@@ -18,6 +18,7 @@ from p2pfl.web import content, forms, outcomes
 from p2pfl.web.downloads import download
 from p2pfl.web.language import translate
 from p2pfl.web.rendering import entry_text
+from p2pfl.web.terms import shown_title
 from p2pfl.web.visit import NO_SUCH_PAGE, Visit
 
 MAX_SEARCH = 200
@@ -74,7 +75,10 @@ def _searched_text(visit: Visit, view: JobView) -> str:
     if view.kind in forms.FORMS:
         names.append(forms.FORMS[view.kind].name)
     translated = [translate(visit.language, name) for name in names[1:]]
-    return " ".join([view.title, view.note, view.proposer, *names, *translated, content.day_of(view.proposed_at)])
+    title = shown_title(visit.language, visit.consortium.file, view.id)
+    return " ".join(
+        [view.title, title, view.note, view.proposer, *names, *translated, content.day_of(view.proposed_at)]
+    )
 
 
 def ledger(visit: Visit) -> Response:
@@ -82,13 +86,10 @@ def ledger(visit: Visit) -> Response:
     file = visit.consortium.file
     people = file.people()
 
-    @cache
-    def title_of(job_id: str) -> str:
-        job = file.ledger.job(job_id)
-        return "" if job is None or job.proposal is None else job.proposal.title
+    title_of = cache(partial(shown_title, visit.language, file))
 
     def text_of(entry: Entry) -> str:
-        said = entry_text(visit.language, entry, people)
+        said = entry_text(visit.language, file.ledger, entry, people)
         return " ".join([entry.author, title_of(entry.job), said, content.day_of(entry.body.at)])
 
     entries = file.ledger.entries[::-1]

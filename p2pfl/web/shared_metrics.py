@@ -102,4 +102,6 @@ def noisy_tables(final: FinalEvaluation) -> list[Table]:
 
 
 def _label(charter: Charter, name: str) -> str:
+    if not charter.is_script:
+        return METRICS.get(name, name)
     return f"{name} (mean)" if name in means_of(charter) else name

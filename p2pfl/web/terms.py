@@ -4,13 +4,14 @@ The confirm step of a proposal and the approver's page show the same `Sheet`. It
 charter, and never from a form.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Propose
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.node.consortium.continuation_notes import changed_datasets, lacked_training
@@ -21,7 +22,7 @@ from p2pfl.node.jobs.kind import Job, Values
 from p2pfl.web import forms
 from p2pfl.web.families import page_of
 from p2pfl.web.fields import Field
-from p2pfl.web.language import translate
+from p2pfl.web.language import reword, texts_in, translate
 from p2pfl.web.term_labels import ABOUT_COLUMNS, BY_NAME, IF_MISSING, LABELS, OF_A_COLUMN
 
 NOT_CHOSEN = {
@@ -123,9 +124,26 @@ def sheet_of(file: LedgerFile, job: Job[Any], dataset: str | None = None) -> She
     )
 
 
+def shown_title(language: str, file: LedgerFile, job_id: str) -> str:
+    """Return a job's title. It is translated only if p2pfl has made it from the terms."""
+    entries = file.ledger.job(job_id)
+    title = "" if entries is None or entries.proposal is None else entries.proposal.title.strip()
+    stem = re.sub(r" \(\d+ of \d+\)$", "", title)  # without its place in a series
+    if entries is None or stem.endswith("...") or reword(language, stem) == stem:  # Half a clause has no translation.
+        return title or job_id[:8]
+    with suppress(P2pflError):  # This member was not invited, or lacks the job's files.
+        job = open_job(file, entries)
+        if stem == page_of(job.kind).own_title(job):
+            names = frozenset(texts_in(job.charter))
+            return reword(language, stem, names) + title.removeprefix(stem).replace(" of ", " / ")
+    return title
+
+
 def terms_of(job: Job[Any]) -> list[Term]:
     """Return the terms in a job's charter, after those that sum up several of them."""
     values = job.charter.model_dump(mode="json", exclude_none=True)
+    if isinstance(job.charter, Charter):
+        values["training"]["algorithm"] = job.charter.training.algorithm_name
     summed_up = [Term(each.key, "", each.label, value) for each, value in page_of(job.kind).summed_up(job).items()]
     return [*summed_up, *_terms_in(job.kind, "", values)]
 

@@ -106,7 +106,7 @@ def plain_verdict(job: Job[Any], what: str, limits_of_noise: tuple[str, ...] = (
     limits = {Verdict.BOUNDED: limits_of_noise, Verdict.TOTALS: (EXCEPTIONS_OF_TOTALS,), Verdict.PEOPLE: ()}
     verdict = judgment.verdict
     facts = [*kind.facts(job), *forwarder_facts(job), *forwarded_traffic(job)]
-    names = frozenset(texts_in(job.charter.model_dump(mode="json")))
+    names = frozenset(texts_in(job.charter))
     if judgment.only_rare_combinations:
         return PlainVerdict(RARE_SENTENCE, what, (EXCEPTIONS_OF_TOTALS,), judgment, facts, columns, names)
     return PlainVerdict(SENTENCES[verdict], what, limits[verdict], judgment, facts, columns, names)

@@ -6,7 +6,7 @@ a page, or to a *button*, which acts on a submitted form. Both kinds of handler 
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -22,11 +22,13 @@ from p2pfl.web import content
 from p2pfl.web.fields import Filled
 from p2pfl.web.guard import Admission
 from p2pfl.web.rendering import render
+from p2pfl.web.terms import shown_title
 
 REFRESH_SECONDS = 4
 PER_PAGE = 100
 KEPT_KEYS = ("dataset", "page", "paused", "q")
 """The parameters of a URL's query that stay when the reader changes the language, or pauses the updates."""
+SENT = "sent"
 NO_SUCH_PAGE = "There is no such page"
 
 
@@ -44,6 +46,7 @@ class Visit:
         consortium: the member's access to its jobs.
         language: the language in which the page is shown.
         filled: by name, the values of the submitted form, or else those of the URL's query.
+        is_sent: whether they are a submitted form's, of this request or of an earlier one (`sent_forms.py`).
     """
 
     request: Request
@@ -51,11 +54,22 @@ class Visit:
     consortium: Consortium
     language: str
     filled: Filled
+    is_sent: bool = False
 
     @property
     def base(self) -> str:
         """The prefix of all URLs on this person's pages."""
         return f"{self.admission.root}/{self.language}"
+
+    @property
+    def here(self) -> str:
+        """The URL's path after `base`."""
+        return quote(self.request.scope["path"].split("/", 2)[2])
+
+    @property
+    def sent_name(self) -> str:
+        """The name of the sent form that the URL has; empty if it has none. The page's own forms pass it on."""
+        return self.request.query_params.get(SENT, "")
 
     def person(self) -> Person:
         """Look the person up again and return them, because their roles may have changed during the request.
@@ -111,12 +125,15 @@ class Visit:
             "person": self.admission.person,
             "root": self.admission.root,
             "base": self.base,
-            "here": quote(self.request.scope["path"].split("/", 2)[2]),  # the path after /LANGUAGE/
+            "here": self.here,
+            "action": f"{self.base}/{self.here}" + (f"?{SENT}={quote(self.sent_name)}" if self.sent_name else ""),
+            "title_of": cache(partial(shown_title, self.language, consortium.file)),
+            "said_no": partial(content.said_no, consortium.file.ledger),
             "kept": urlencode({key: self.get(key) for key in KEPT_KEYS if self.get(key)}),
             "me": consortium.name,
             "charter": consortium.file.charter,
             "contacts": consortium.contacts,
-            "error": "",
+            "error": None,
             "unread": None,  # warnings that the person must confirm before a button acts
             "waiting": listed,
             "changes": changes,

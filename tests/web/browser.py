@@ -95,7 +95,9 @@ class Browser:
 
         trio.run(self.app, scope, receive, send)
         text = b"".join(each.get("body", b"") for each in sent).decode(errors="surrogateescape")
-        return Reply(sent[0]["status"], {key.decode(): value.decode() for key, value in sent[0]["headers"]}, text)
+        reply = Reply(sent[0]["status"], {key.decode(): value.decode() for key, value in sent[0]["headers"]}, text)
+        is_answer_to_form = "?sent=" in reply.headers.get("location", "")
+        return self.ask(reply.headers["location"], **headers) if is_answer_to_form else reply
 
     def enter_as(self, name, *roles):
         return self.enter(self.access.add_person(name, roles))

@@ -141,8 +141,8 @@ def test_the_demo_shows_what_each_member_contributed_and_an_auditor_checks_it(br
         browser.get_by_role("button", name="Approve and sign").click()
         browser.get_by_text("4 of 4 members signed this result").wait_for()
         shown, job = browser.inner_text("main"), browser.url.rpartition("/")[2]
-        download(browser, "model.safetensors.passport", tmp_path)
-        assert not audit(download(browser, "model.safetensors", tmp_path)).findings
+        download(browser, f"model-{job[:8]}.safetensors.passport", tmp_path)
+        assert not audit(download(browser, f"model-{job[:8]}.safetensors", tmp_path)).findings
 
     members = json.loads(p2pfl("contributions", tmp_path / "demo/bank-a", job, "--json"))["members"]
     assert members == {

@@ -12,10 +12,14 @@ from safetensors.torch import load_file
 from torch import nn
 
 import p2pfl as library
+from p2pfl.core.causes import Cause
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Evaluated, PeerFinished
+from p2pfl.gossip.consortium.endings import failed_end
 from p2pfl.node.charter.drafts import Drafts
+from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.audit_file import NotVerified
 from p2pfl.node.consortium.change_proposal import propose_change
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.comparison_state import ComparisonState
@@ -29,7 +33,7 @@ from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.monitoring.status_file import STATUS_FILE, LastRound, Progress
 from p2pfl.web import visit
-from p2pfl.web.language import translate
+from p2pfl.web.language import reword, translate
 from tests.living import (
     BANKS,
     living,  # noqa: F401
@@ -78,6 +82,10 @@ def started(banks, job):
     return run
 
 
+def named(job, file=MODEL_FILE):
+    return file.replace(".", f"-{job.id[:8]}.")
+
+
 def end_trace(job, *events):
     run = job.finished().folder / "run"
     trace = TraceWriter(run / TRACE_FILE, traffic=lambda: (0, 0))
@@ -95,14 +103,14 @@ def test_the_download_is_the_export_also_with_tied_weights(tab, banks, home, tmp
     job = finish(banks, banks["bank-a"].propose(like=trial))
     run = end_trace(job)
     assert "1.weight" not in load_file(run / MODEL_FILE)
-    p2pfl("export", home, tmp_path / MODEL_FILE, "--passport")
+    p2pfl("export", home, tmp_path / named(job), "--passport")
     library.export(job, tmp_path / "python.safetensors")
 
     tab.visit(home, f"en/jobs/{job.id}")
-    downloaded = tab.download(MODEL_FILE, tmp_path / "downloads")
-    passport = tab.download(f"{MODEL_FILE}.passport", tmp_path / "downloads")
+    downloaded = tab.download(named(job), tmp_path / "downloads")
+    passport = tab.download(f"{named(job)}.passport", tmp_path / "downloads")
 
-    assert downloaded.read_bytes() == (tmp_path / MODEL_FILE).read_bytes()
+    assert downloaded.read_bytes() == (tmp_path / named(job)).read_bytes()
     assert downloaded.read_bytes() == (tmp_path / "python.safetensors").read_bytes()
     assert passport.read_bytes() == (tmp_path / passport.name).read_bytes()
     torch.testing.assert_close(load_file(downloaded), dict(model.state_dict()))
@@ -122,8 +130,8 @@ def test_the_page_refuses_what_export_refuses(tab, banks, home, tmp_path, p2pfl)
     tab.visit(home, f"en/jobs/{job.id}")
 
     assert re.search(f"Do not deploy this model\\s+{reason}", tab.text())
-    assert not tab.get_by_role("link", name=MODEL_FILE).count()
-    for name in (MODEL_FILE, f"{MODEL_FILE}.passport"):
+    assert not tab.get_by_role("link", name=named(job)).count()
+    for name in (named(job), f"{named(job)}.passport"):
         answer = tab.request.get(f"{tab.url}/{name}")
         assert (answer.status, reason in answer.text()) == (400, True)
 
@@ -134,10 +142,11 @@ def test_own_statistics_of_batch_norm_give_two_files(tab, banks, home, tmp_path,
     note_script(run, evaluates_own=True)
     tab.visit(home, f"en/jobs/{job.id}")
     assert "there are two files" in tab.text()
-    assert tab.request.get(f"{tab.url}/{MODEL_FILE}").status == 400
+    assert tab.request.get(f"{tab.url}/{named(job)}").status == 400
     for which in ("own-statistics", "averaged-statistics"):
         p2pfl("export", home, tmp_path / MODEL_FILE, f"--{which}")
-        assert tab.download(f"model-{which}.safetensors", tmp_path).read_bytes() == (tmp_path / MODEL_FILE).read_bytes()
+        downloaded = tab.download(named(job, f"model-{which}.safetensors"), tmp_path)
+        assert downloaded.read_bytes() == (tmp_path / MODEL_FILE).read_bytes()
 
 
 def test_a_survey_shows_its_values_and_gives_them_as_export_does(tab, banks, home, tmp_path, p2pfl):
@@ -145,7 +154,7 @@ def test_a_survey_shows_its_values_and_gives_them_as_export_does(tab, banks, hom
     p2pfl("export", home, tmp_path / "exported.json", "--job", job.id)
     tab.visit(home, f"en/jobs/{job.id}")
     assert re.search(r"classes\s+cat\s+classes\s+dog", tab.text())
-    assert tab.download("values.json", tmp_path).read_bytes() == (tmp_path / "exported.json").read_bytes()
+    assert tab.download(named(job, "values.json"), tmp_path).read_bytes() == (tmp_path / "exported.json").read_bytes()
 
 
 @pytest.mark.filterwarnings("ignore:.*scores for each person")
@@ -168,7 +177,7 @@ def test_each_member_downloads_its_part_of_a_vertical_model(tab, tmp_path, p2pfl
     for (member, folder), name in zip(members.folders.items(), names, strict=True):
         p2pfl.well("export", folder, tmp_path / name, "--job", job.id)
         tab.visit(folder, f"en/jobs/{job.id}")
-        assert tab.download(name, tmp_path / member).read_bytes() == (tmp_path / name).read_bytes()
+        assert tab.download(named(job, name), tmp_path / member).read_bytes() == (tmp_path / name).read_bytes()
 
 
 def test_refuse_in_an_old_tab_asks_before_it_leaves_a_running_job(tab, banks, home):
@@ -389,3 +398,89 @@ def test_a_member_that_is_not_invited_learns_who_has_the_proposal(tab, living):
         assert "not received yet" not in tab.text()
     finally:
         job.withdraw()
+
+
+def test_two_jobs_downloads_verify_in_one_folder(tab, banks, home, tmp_path, p2pfl):
+    trial, folder, jobs = trial_in(tmp_path), tmp_path / "downloads", []
+    for width in (2, 3):
+        library.save_model(nn.Linear(width, 1), trial / "start.safetensors")
+        jobs.append(job := finish(banks, banks["bank-a"].propose(like=trial)))
+        end_trace(job)
+        tab.visit(home, f"en/jobs/{job.id}")
+        for name in (named(job), f"{named(job)}.passport"):
+            tab.download(name, folder)
+    first, second = (folder / named(job) for job in jobs)
+    for model in (first, second):
+        assert model.name in p2pfl.well("verify", f"{model}.passport")
+
+    renamed = second.rename(folder / "renamed.safetensors")
+    first.rename(second)
+    with pytest.raises(NotVerified, match="give it with --model"):
+        audit(second)
+    p2pfl.well("verify", f"{second}.passport", "--model", renamed)
+
+
+@pytest.mark.parametrize("has_approved", [False, True], ids=["refusing", "leaving"])
+def test_a_reason_stays_in_the_other_language_and_the_list_has_it(tab, banks, home, has_approved):
+    job = proposed(banks)
+    if has_approved:
+        started(banks, job)
+    tab.visit(home, f"en/jobs/{job.id}")
+    if has_approved:
+        tab.get_by_text("Leave this job…").click()
+    tab.fill("[name=reason]", "no <b>legal</b> basis")
+    with tab.expect_navigation():
+        tab.get_by_role("link", name="中文").click()
+    assert (tab.input_value("[name=reason]"), job.refused) == ("no <b>legal</b> basis", {})
+    tab.press(translate("zh", "Leave this job" if has_approved else "Refuse"))
+    for screen in ("jobs", "ledger"):
+        tab.visit(home, f"en/{screen}")
+        assert f"{'has left' if has_approved else 'refused'}: no <b>legal</b> basis" in tab.text()
+        assert ("refused" in tab.text()) != has_approved
+
+
+def test_only_the_member_that_has_left_is_blamed(tab, banks):
+    job = proposed(banks)
+    started(banks, job)
+    banks["bank-c"].job(job.id).refuse("audit")
+    banks.carry()
+    for name in ("bank-a", "bank-b"):
+        file = banks[name].file
+        decisions.end(file, banks[name].signer, file.find(job.id), failed_end(job.id, "failed", Cause.MEMBERS))
+    banks.carry()
+    tab.visit(banks.folders["bank-b"], f"en/jobs/{job.id}")
+    why = tab.inner_text("section:has(> h2:text-is('Why it failed'))")
+    assert ("bank-c has left it" in why, "bank-a" in why) == (True, False)
+    assert re.search(r"bank-a[^\n]*\s+could not go on", tab.text())
+
+
+def test_a_survey_says_that_it_waits_for_your_script_and_a_reader_has_not_approved(tab, banks, home):
+    job = surveys.in_force(banks)
+    tab.visit(home, f"en/jobs/{job.id}", Access(home).add_person("li", ["reader"]))
+    assert "The job waits for your script" in tab.text()
+    assert not re.search("this member's|You have approved", tab.text())
+    surveys.total_of(banks, job)
+    tab.reload()
+    assert "waits for your script" not in tab.text()
+
+
+def test_a_training_names_one_algorithm_and_the_round_of_its_metrics_and_is_chinese(tab, banks, home):
+    job = proposed(banks, {"target": "default", "training": {"rounds": 3}})
+    trace = TraceWriter(started(banks, job) / TRACE_FILE, traffic=lambda: (0, 0))
+    for rounds, caption in ((0, "the initial model (round 0)"), (2, "after round 2")):
+        trace.write(Evaluated(rounds, {"accuracy": 0.5 + rounds / 10, "loss": 1 - rounds / 10}))
+        tab.visit(home, f"en/jobs/{job.id}")
+        assert caption in tab.text()
+    trace.close()
+    assert ("fedavg" in tab.content(), "d-psgd" in tab.content()) == (True, False)
+    assert tab.locator(".ticks-x").first.locator("text").all_text_contents() == ["0", "1", "2"]
+    tab.visit(home, f"zh/jobs/{job.id}")
+    assert not re.search("round|loss|accuracy|predict", tab.text())
+
+
+def test_only_a_title_that_p2pfl_has_made_is_translated(tab, banks, home):
+    proposed(banks)
+    proposed(banks, title="predict churn")
+    tab.visit(home, "zh/jobs")
+    titles = tab.locator("td > a").all_inner_texts()
+    assert set(titles) == {"predict churn", reword("zh", "Description of 1 column")} - {"Description of 1 column"}

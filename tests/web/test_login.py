@@ -1,9 +1,10 @@
 """Who gets into the page, and what each role may do."""
 
-import os
+import itertools
 import socket
 import stat
 import tempfile
+import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,16 +25,17 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk import page_access
 from p2pfl.node.disk.kept_answers import dialects_of
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
-from p2pfl.node.disk.page_access import SECONDS, Place
+from p2pfl.node.disk.page_access import Place
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.disk.table_warnings import keep_table_warnings
 from p2pfl.node.jobs.kind import Checked
 from p2pfl.studies.answer import OWN_WARNINGS_FILE, Answer
 from p2pfl.studies.job.kind import KIND
 from p2pfl.tables.notes import Note
-from p2pfl.web import buttons, guard, mere_proposer
+from p2pfl.web import buttons, guard, mere_proposer, sent_forms
 from p2pfl.web.app import application
 from p2pfl.web.families import page_of
 from p2pfl.web.listening import listen_at_path
@@ -61,13 +63,54 @@ def test_a_link_lets_one_browser_in_and_the_session_outlives_the_process(page):
     assert page.ask("", **{"accept-language": "zh-CN,zh"}).headers["location"].endswith("/zh/")
 
 
-@pytest.mark.parametrize("how", ["age", "revoke", "sign out"])
+@pytest.fixture
+def set_clock(monkeypatch):
+    """Return what sets the clock of links and sessions to so many hours from now."""
+
+    def set_to(hours):
+        monkeypatch.setattr(page_access, "time", SimpleNamespace(time=lambda: time.time() + 3600 * hours))
+
+    return set_to
+
+
+@pytest.mark.parametrize(("hours", "status"), [(23.9, 303), (24.1, 401)])
+def test_a_link_expires_after_a_day(page, set_clock, hours, status):
+    link = page.link()
+    set_clock(hours)
+    reply = page.ask(link, cookie="")
+    assert (reply.status, "set-cookie" in reply.headers) == (status, status == 303)
+
+
+def test_a_login_expires_after_30_days_however_often_it_is_used(page, set_clock):
+    job = page.gets(DESCRIBE)
+    for days in (2, 29.9):
+        set_clock(24 * days)
+        assert page.ask("en/").status == 200
+    set_clock(24 * 30.1)
+    assert page.ask("en/").status == 401
+    assert page.ask(f"en/jobs/{job.id}", {"do": "approve", "seen": 9}).status == 401
+    assert "bank-a" not in job.approved
+
+
+def test_only_its_sender_gets_a_sent_form_back_and_only_the_latest_are_kept(page, monkeypatch):
+    names = (f"{number:016x}" for number in itertools.count())
+    monkeypatch.setattr(sent_forms, "secrets", SimpleNamespace(token_hex=lambda _: next(names)))
+    monkeypatch.setattr(sent_forms, "MAX_KEPT", 2)
+    for title in ("the first", "the second", "the third"):
+        page.ask("en/propose/describe", {"title": title, "do": "edit"})
+
+    def titles():
+        return [page.ask(f"en/propose/describe?sent={number:016x}").form()["title"] for number in range(3)]
+
+    assert titles() == [[""], ["the second"], ["the third"]]
+    page.enter()
+    assert titles() == [[""]] * 3
+
+
+@pytest.mark.parametrize("how", ["revoke", "sign out"])
 def test_a_session_ends(page, how):
     link = page.link()
-    if how == "age":
-        for file in page.access.folder.glob("*-*"):
-            os.utime(file, (0, file.stat().st_mtime - SECONDS[file.name.partition("-")[0]]))
-    elif how == "revoke":
+    if how == "revoke":
         assert page.access.revoke() == 2
     else:
         page.ask("en/leave", {})
@@ -235,7 +278,7 @@ def test_a_mere_proposer_trains_only_within_a_budget(monkeypatch):
 
     def training(budget):
         dataset = SimpleNamespace(limits=SimpleNamespace(epsilon=budget))
-        return SimpleNamespace(options=None, dataset=dataset)
+        return SimpleNamespace(options=None, dataset=dataset, charter=None)
 
     mere_proposer.verify_job(training(8), Checked())
     with pytest.raises(NotAllowed, match="no privacy budget"):

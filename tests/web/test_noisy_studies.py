@@ -5,13 +5,17 @@ import re
 import numpy as np
 import pytest
 
+from p2pfl.studies import Describe
 from p2pfl.studies.noisy.catalog import NOISY
 from p2pfl.web import forms
 from p2pfl.web.advice import for_people
+from p2pfl.web.language import translate
 from p2pfl.web.mere_proposer import verify_request
+from p2pfl.web.result_words import cell_text
 from tests.studies.noisy.banks import EACH, NAMES, approved, offline_banks, signed
 from tests.studies.noisy.people import STUDIES, answer_of, people
 from tests.web.browser import Browser
+from tests.web.chinese import is_chinese
 
 DEFAULT = {"target": "default", "levels": "default = no, yes"}
 FILLED = {
@@ -100,3 +104,35 @@ def test_a_mere_proposer_may_list_values_only_with_noise():
         verify_request({"job": job})
     with pytest.raises(Exception, match="can aim at single rows"):
         verify_request({"job": job | {"epsilon": "none"}})
+
+
+def test_a_summary_says_what_it_leaves_out_and_shows_no_digit_beyond_its_error():
+    random = np.random.default_rng(0)
+    answer = answer_of(Describe(columns=["age", "income"], epsilon=0.3), people(1500, random), random)
+    intervals = answer["intervals"]
+    lacking = [row[0] for row in intervals.rows if row[2] == "their deviation" and row[3] is None]
+    [note] = [note for note in answer.notes if "standard deviation (SD) is left out" in note]
+    assert lacking
+    assert f"for {', '.join(lacking)};" in note
+    assert is_chinese(for_people("zh", note))
+
+    place = next(at for at, row in enumerate(intervals.rows) if row[0] == "income")
+    mean, error = intervals.rows[place][3:5]
+    shown = intervals.texts()[place][3]
+    number = int(shown.replace(",", ""))
+    assert (error > 300, number % 100, abs(number - mean) < error) == (True, 0, True)
+    assert any(text.startswith(shown) for _, text in answer["table1"].rows)
+    for table, column in ((answer["table1"], 0), (intervals, 1), (intervals, 2)):
+        for row in table.rows:
+            assert not re.search(
+                "[a-z]", re.sub("age|income", "", cell_text("zh", {"rows"}, table, column, row[column]))
+            )
+
+
+def test_a_form_asks_for_values_without_the_command_line(banks):
+    form = FILLED["crosstab"] | {"members": NAMES[1:], "epsilon": "1", "levels": ""}
+    for language in ("en", "zh"):
+        shown = Browser(banks.folders["bank-a"]).enter().ask(f"{language}/propose/crosstab", form).text
+        assert 'aria-describedby="fault" name="levels"' in shown
+        assert re.search('id="fault">(.*)</p>', shown)[1].count(translate(language, forms.LEVELS.label)) == 1
+        assert "A,B" not in shown

@@ -1,16 +1,18 @@
 """Forms, their confirm step and the approver's view of the terms, in Chromium. The members have no peers."""
 
-# ruff: noqa: F811 - fixtures
+# ruff: noqa: F811, RUF001 - fixtures, and what a Chinese keyboard types
 
 import re
 
 import pytest
 
 from p2pfl.node.disk.page_access import Access
+from p2pfl.web.language import translate
 from tests.living import BANKS, make_consortium, write_loans
 from tests.node.consortium.offline import Offline
 from tests.node.consortium.sharing import finish
 from tests.web.browser import DESCRIBE
+from tests.web.chinese import is_chinese
 from tests.web.chromium import chromium, tab  # noqa: F401
 
 A, B, C, D = BANKS
@@ -24,6 +26,10 @@ def members(tmp_path_factory):
         banks.add_dataset(name, "cards", "cards.csv")
     (banks.folders[A] / "ages.csv").write_text("age\n" + "".join(f"{age}\n" for age in range(20, 70)))
     banks.add_dataset(A, "ages", "ages.csv")
+    jobs = ("craft", "office", "农、林（牧）")
+    people = (f"{20 + row % 40},{20_000 + 37 * row},{jobs[row % 3]},{row // 3 % 2}\n" for row in range(300))
+    (banks.folders[A] / "people.csv").write_text("age,income,job,default\n" + "".join(people), "utf-8")
+    banks.add_dataset(A, "people", "people.csv")
     return banks
 
 
@@ -209,3 +215,76 @@ def test_an_error_stands_at_its_field_also_for_a_mere_proposer(tab, banks, kind,
     marked = tab.inner_text("#faulty")
     assert (marked.startswith(label), error in marked) == (True, True)
     assert tab.is_checked("[name=columns][value=age]")
+
+
+def check(tab, banks, kind, fields, language="en"):
+    """Fill in a new form on the dataset `people`, and send it."""
+    tab.visit(banks.folders[A], f"{language}/propose/{kind}?dataset=people")
+    tab.locator("form summary").click()
+    for key, value in fields.items():
+        field = tab.locator(f"[name={key}]")
+        if isinstance(value, list):
+            for each in value:
+                tab.check(f"[name={key}][value={each}]")
+        elif field.evaluate("each => each.matches('select')"):
+            field.select_option(value)
+        else:
+            field.fill(value)
+    tab.press(translate(language, "Check it"))
+
+
+def marked(tab):
+    return set(tab.locator("[aria-invalid]").evaluate_all("all => all.map(each => each.name)"))
+
+
+BY_AGE = {"inputs": ["age"]}
+SLIPS = {
+    "filter": ("describe", {"where": "job == 'Craft'"}, "where", "'job' has no value 'Craft', but craft"),
+    "filter of a ticked column": ("describe", {"columns": ["job"], "where": "job > 1"}, "where", "must hold numbers"),
+    "number": ("regression", BY_AGE | {"target": "income"}, "family", "choose “a number” under “This column holds”"),
+    "few numbers": ("meta", {"target": "age", "inputs": ["job"]}, "family", "choose “a number” under"),
+    "classes": ("regression", BY_AGE | {"target": "job"}, "family", "choose “one of several classes” under"),
+    "text": ("regression", BY_AGE | {"target": "job", "family": "linear"}, "family", "“one of several classes”"),
+    "time as event": ("survival", {"time": "age", "event": "age"}, "event", "this column is the time"),
+    "number as event": ("survival", {"time": "age", "event": "income"}, "event", "choose one with classes"),
+    "groups": ("describe", {"by": "income"}, "by", "too many different values to form groups"),
+    "no input": ("regression", {"target": "default", "inputs": ["default"]}, "inputs", "choose at least one more"),
+}
+
+
+@pytest.mark.parametrize(("kind", "fields", "key", "error"), SLIPS.values(), ids=SLIPS)
+def test_only_the_field_at_fault_is_marked(tab, banks, kind, fields, key, error):
+    check(tab, banks, kind, fields)
+    assert marked(tab) == {key}
+    assert error in tab.inner_text("#fault")
+    follow(tab, "中文")
+    tab.press(translate("zh", "Check it"))
+    assert marked(tab) == {key}
+    assert is_chinese(tab.inner_text("#fault")), tab.inner_text("#fault")
+
+
+def test_what_a_chinese_keyboard_types_is_signed_in_plain_signs(tab, banks):
+    typed = {
+        "columns": ["income"],
+        "where": "（job == “craft” or job ＝ ‘农、林（牧）’） and age ＞ ４０",
+        "levels": "job ＝ craft，office，农、林（牧）\n\nage = " + "、".join(map(str, range(20, 60))),
+    }
+    check(tab, banks, "describe", typed, "zh")
+    assert marked(tab) == set()
+    follow(tab, "English")
+    study = sign(tab, banks).terms().charter.study
+    assert study.where == "(job == 'craft' or job = '农、林（牧）') and age > 40"
+    assert (study.levels["job"], len(study.levels["age"])) == (("craft", "office", "农、林（牧）"), 40)
+
+
+def test_back_returns_to_the_corrected_form(tab, banks):
+    check(tab, banks, "describe", {"columns": ["income"], "where": "age >", "title": "Ages"})
+    tab.fill("[name=where]", "age > 40")
+    tab.press("Check it")
+    assert "Nothing is sent yet" in tab.text()
+    tab.go_back()
+    assert (tab.input_value("[name=where]"), tab.input_value("[name=title]")) == ("age > 40", "Ages")
+    assert tab.is_checked("[name=columns][value=income]")
+    assert marked(tab) == set()
+    tab.press("Check it")
+    assert sign(tab, banks).title == "Ages"

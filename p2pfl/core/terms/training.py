@@ -137,6 +137,11 @@ class TrainingTerms(Settings):
         return "loss" if self.loss_patience else self.monitor
 
     @property
+    def algorithm_name(self) -> str:
+        """The algorithm as people read it. The terms have FedAvg as `d-psgd`."""
+        return "fedavg" if self.traits.is_fedavg else self.algorithm
+
+    @property
     def traits(self) -> Traits:
         """What kind of algorithm this is."""
         if (file := self.algorithm_file) is not None:

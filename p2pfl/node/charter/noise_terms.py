@@ -62,10 +62,8 @@ def epsilon_from(given: object) -> Epsilon | None:
         with suppress(ValueError, OverflowError):
             epsilon = float(given)
     if not 0 < epsilon <= MAX_EPSILON:
-        raise InvalidConfig(
-            f"epsilon is {str(given)[:40]!r}; give a number above 0 and up to {MAX_EPSILON:g}, or none for no "
-            "differential privacy"
-        )
+        advice = f"give a number above 0 and up to {MAX_EPSILON:g}, or none for no differential privacy"
+        raise InvalidConfig(f"epsilon is {str(given)[:40]!r}; {advice}", settings=("epsilon",), brief=advice)
     return epsilon
 
 
@@ -87,7 +85,7 @@ def refuse_noise_beside(obstacle: str) -> None:
         InvalidConfig: `obstacle` is not empty.
     """
     if obstacle:
-        raise InvalidConfig(f"epsilon does not work with {obstacle}; remove one of them")
+        raise InvalidConfig(f"epsilon does not work with {obstacle}; remove one of them", settings=("epsilon",))
 
 
 def with_noise(sections: Mapping[str, Any], epsilon: float) -> dict[str, Any]:

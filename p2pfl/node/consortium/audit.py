@@ -350,7 +350,10 @@ def _checked_file(path: Path, report: Audit, passport: Passport, result: str) ->
     """Check one exported file, and return what is proved about it, as the end of a sentence."""
     has_listed_hash = sha256_in(path) in passport.files.values()
     if passport.files and not has_listed_hash:
-        raise InvalidConfig(f"{path} has been changed, or is not the model that the provenance record is for")
+        raise InvalidConfig(
+            f"{path} has been changed, or is not the model that the provenance record is for; if that has another "
+            "name, give it with --model"
+        )
 
     # The digest that all members name is one of tensors. For other files, there is only the exporter's own hash.
     if passport.tensors is None or path.suffix.lower() == ".onnx":

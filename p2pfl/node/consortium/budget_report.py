@@ -84,11 +84,13 @@ def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
     """
     spent = spent_on(file, dataset.name)
     studies = studies_spent([*(each.cost for each in spent), cost])
-    epsilons = f"{rounded_up(studies.epsilon)} and {rounded_up(studies.against_all)}"
     budget = dataset.limits.epsilon
     charges = (*charges_of(spent), Charge.of_rho(cost[RHO]))
     left = 0 if budget is None else math.floor(100 * Account(budget, charges).left)
-    total = f"with it, all studies of {dataset.name} have epsilon {epsilons}"
+    total = (
+        f"with this study, the dataset {dataset.name} will have spent epsilon {rounded_up(studies.epsilon)} on all "
+        f"studies, or {rounded_up(studies.against_all)} if all other members collude"
+    )
     if uncovered := total_of([each for each in spent if RHO in each.cost], dataset).uncovered:
         total = _no_total(dataset, uncovered)
     return f"{total}; {left}% of the budget is left"
@@ -104,7 +106,8 @@ def total_with(file: LedgerFile, dataset: Dataset, job: Job[Any], jobs: int = 1)
     if total.epsilon is None:
         line = _no_total(dataset, total.uncovered)
     else:
-        line = f"with it, all jobs with DP on {dataset.name} have epsilon {rounded_up(total.epsilon)}"
+        these = "this job" if jobs == 1 else "these jobs"
+        line = f"with {these}, the dataset {dataset.name} will have spent epsilon {rounded_up(total.epsilon)} in all"
     if dataset.limits.epsilon is None:
         return line
     return f"{line}; {math.floor(100 * Account(dataset.limits.epsilon, charges_of(spent)).left)}% of the budget is left"

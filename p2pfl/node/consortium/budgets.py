@@ -90,7 +90,8 @@ def verify_budget_covers(
         if not has_same_persons or dataset.limits.colluders < other.limits.colluders:
             raise InvalidConfig(
                 f"the dataset {dataset.name} names the same file as {other.name}, without its person or colluders; "
-                f"choose {other.name} for every job with DP"
+                f"choose {other.name} for every job with DP",
+                settings=("dataset",),
             )
 
 
@@ -111,10 +112,15 @@ def _verify_fits(
     request = "propose it with" if is_proposer else "refuse it, or ask for"
     if not kind.cost(charter):
         step = "propose a job with --epsilon" if is_proposer else "refuse it"
-        raise InvalidConfig(f"{what}, and this job has no differential privacy; {step}, or choose another dataset")
+        raise InvalidConfig(
+            f"{what}, and this job has no differential privacy; {step}, or choose another dataset",
+            settings=("dataset",),
+        )
     charge = charge_of(kind, charter, dataset.limits)
     if charge is None:
-        raise InvalidConfig(f"{what}, and {_why_unbounded(kind, charter, dataset.limits, request)}")
+        raise InvalidConfig(
+            f"{what}, and {_why_unbounded(kind, charter, dataset.limits, request)}", settings=("dataset",)
+        )
     account = Account(budget, charges_of(spent_on(file, dataset.name, except_version)))
     reserved = charges_of(reserved_on(file, dataset.name, charter.name))
     planned = Account(budget, account.charges + reserved + (charge,) * (jobs - 1))
@@ -122,7 +128,8 @@ def _verify_fits(
         raise InvalidConfig(
             f"{what}, which does not cover {jobs} more beside {len(reserved)} reserved and {len(account.charges)} "
             f"signed jobs (epsilon {rounded_up(epsilon_spent(planned.with_job(charge).charges))} together); "
-            f"{request} fewer jobs or a lower --epsilon"
+            f"{request} fewer jobs or a lower --epsilon",
+            settings=("epsilon", "dataset"),
         )
     if not account.takes(charge):
         total = epsilon_spent(account.with_job(charge).charges)
@@ -132,7 +139,8 @@ def _verify_fits(
         remedy = "more noise or fewer rounds" if has_rounds else "a lower --epsilon"
         raise InvalidConfig(
             f"{what}, of which {rounded_up(epsilon_spent(account.charges))} is spent; this job {effect}; "
-            f"{request} {remedy}"
+            f"{request} {remedy}",
+            settings=("epsilon", "dataset"),
         )
 
 

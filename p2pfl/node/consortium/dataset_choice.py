@@ -29,7 +29,9 @@ def usual_dataset(file: LedgerFile) -> str:
     """
     names = file.home.dataset_names()
     if len(names) > 1 and DEFAULT_DATASET not in names:
-        raise InvalidConfig(f"{file.me} has the datasets {', '.join(names)}; choose one with --dataset")
+        raise InvalidConfig(
+            f"{file.me} has the datasets {', '.join(names)}; choose one with --dataset", settings=("dataset",)
+        )
     name = DEFAULT_DATASET if DEFAULT_DATASET in names else names[0]
     verify_evades_no_budget(file, name)
     return name
@@ -41,7 +43,8 @@ def verify_evades_no_budget(file: LedgerFile, dataset: str) -> None:
     if budgeted and file.home.dataset(dataset).limits.epsilon is None:
         raise InvalidConfig(
             f"the dataset {dataset} names the same file as {budgeted[0].name}, without its privacy budget; "
-            "choose one with --dataset"
+            "choose one with --dataset",
+            settings=("dataset",),
         )
 
 
@@ -73,7 +76,8 @@ def kept_dataset(file: LedgerFile, job_id: str | None) -> str | None:
     if approval.dataset not in file.home.dataset_names():
         raise InvalidConfig(
             f"job {approval.job[:8]} had the dataset {approval.dataset}, which is no longer in peer.toml; "
-            "choose one with --dataset"
+            "choose one with --dataset",
+            settings=("dataset",),
         )
     verify_evades_no_budget(file, approval.dataset)
     return approval.dataset

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, about_settings
 from p2pfl.core.ledger import SERIES_FILE, TERMS_FILE, Entry, File, Propose
 from p2pfl.core.script_pack import ScriptPack
 from p2pfl.core.settings import validate
@@ -98,7 +98,8 @@ def propose(
     """
     home = file.home
     kind = kind_named(request.kind)
-    variants = combinations(request.values.get("parameters", {}))
+    with about_settings("parameters"):
+        variants = combinations(request.values.get("parameters", {}))
     if request.like is not None and not any(variants):
         variants = lapsed_parameters(file, file.find(request.like)) or variants
     charter_version = file.ledger.present
@@ -188,7 +189,8 @@ def _keep_choices(file: LedgerFile, request: JobRequest, job: Job[Any], drafts: 
 def _min_members(request: JobRequest, invited: tuple[str, ...]) -> int:
     fewest = len(invited) if request.min_members is None else request.min_members
     if not 2 <= fewest <= len(invited):
-        raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
+        brief = f"must be from 2 to {len(invited)}, the number of the invited"
+        raise InvalidConfig(f"min_members is {fewest}; it {brief}", settings=("min_members",), brief=brief)
     return fewest
 
 
@@ -277,6 +279,7 @@ def _proposal(request: JobRequest, kind_request: Request, title: str, files: dic
     return validate(Propose, values, "the proposal")
 
 
+@about_settings("members")
 def _invited(file: LedgerFile, members: tuple[str, ...] | None) -> tuple[str, ...]:
     names = file.charter.names()
     invited = names if members is None else tuple(sorted({file.me, *members}))

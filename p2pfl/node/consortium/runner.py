@@ -24,7 +24,7 @@ from p2pfl.core.ledger import End, Refuse
 from p2pfl.core.settings import validate
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.duties import is_stale
-from p2pfl.gossip.consortium.endings import failed_end, without_result
+from p2pfl.gossip.consortium.endings import causes_of, failed_end, without_result
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.participants import Participants
 from p2pfl.gossip.consortium.results import agreed_result, is_common_result
@@ -191,7 +191,9 @@ class Runner:
         cause = self._folder.cause
         has_failed_here_too = cause not in (None, Cause.MEMBERS)
         if not has_failed_here_too:
-            self._folder.note_problem(f"it cannot go on without {', '.join(sorted(self._dropped_out))}")
+            causes = causes_of(self._entries, time.time())
+            first = {name for name in self._dropped_out if causes.get(name) is not Cause.MEMBERS}  # The rest followed.
+            self._folder.note_problem(f"it cannot go on without {', '.join(sorted(first or self._dropped_out))}")
         return failed_end(self._job.id, "failed", cause or Cause.MEMBERS)
 
     def _cause_of_death(self, code: int) -> Cause:

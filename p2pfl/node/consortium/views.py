@@ -21,11 +21,12 @@ from p2pfl.node.consortium.member_lines import MemberLine, lines_in
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.script_runs import ScriptRun, queued_behind, script_run
 from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
-from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.run_files import OWN_VALUES, RUN_FOLDER
 from p2pfl.node.disk.script_life import ScriptEnd, script_end
 from p2pfl.node.disk.table_warnings import serious_warnings
 from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.monitoring.status import is_disk_full
+from p2pfl.node.monitoring.status_file import WAITS_FOR_SCRIPT
 from p2pfl.node.network.transfers import Transfer
 
 SHORT = 8
@@ -118,6 +119,10 @@ class JobView:
         """
         owing = ({*self.waits_for} & {*self.received}) - {*self.approved, me, *self.receiving(me)}
         return tuple(sorted(owing)) if self.state is State.WAITING else ()
+
+    def has_left(self, name: str) -> bool:
+        """Return whether a member has said no after it had approved."""
+        return name in self.refused and name in (*self.approved, *self.datasets)
 
     def to_json(self) -> dict[str, Any]:
         """Return the attributes as plain values."""
@@ -256,6 +261,9 @@ def _local_state(file: LedgerFile, job: JobEntries, status: JobStatus, *, takes_
     if not problem and state is State.RUNNING and is_disk_full(folder.path):  # No problem can be written there.
         problem = "the disk of this member's folder is full; make room, as with p2pfl clean"
     step = folder.step if state is State.RUNNING else None
+    is_survey = family_of(proposal_of(job).kind) is Family.SURVEY
+    if state is State.RUNNING and is_survey and not (folder.path / OWN_VALUES).exists():
+        step = Step(WAITS_FOR_SCRIPT, 0, 0)  # Its process would say so only once another member is linked.
     training = None if step is None else folder.training_status
     transfers = () if training is None else training.running_transfers(time.time())
     owes_signature = state is State.SIGNING and job.first(Sign, me) is None
@@ -280,6 +288,8 @@ def _causes(file: LedgerFile, job: JobEntries, status: JobStatus) -> dict[str, C
     """Return the causes that members have given, and those that follow from a later version of the charter."""
     members = proposal_of(job).invited if status.participants is None else status.participants.members
     causes = {name: cause for name, cause in causes_of(job, time.time()).items() if name in members}
+    if status.state is State.FAILED:  # A member's refusal arrives before its end.
+        causes = {name: Cause.LEFT for name in job.firsts(Refuse).keys() - job.firsts(End) if name in members} | causes
     is_under_present_charter = job.version == file.ledger.present
     if is_under_present_charter:
         return causes

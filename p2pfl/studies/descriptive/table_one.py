@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from p2pfl.studies.answer import HIDDEN, Cell, Table, number_text
+from p2pfl.studies.answer import HIDDEN, Cell, Table, number_text, rough_text
 
 ALL = "all"
 """The name of the group of all rows."""
@@ -26,6 +26,22 @@ class _Line(NamedTuple):
 
     kind: Literal["heading", "mean", "quantile", "level"]
     label: str
+
+
+class Noisy(float):
+    """A figure with noise, of which the table shows only the digits that its standard `error` allows."""
+
+    __slots__ = ("error",)
+    error: float
+
+    @classmethod
+    def of(cls, value: Cell, error: Cell) -> Cell:
+        """Return the value as it is if it is no number, or has no known error."""
+        if not (isinstance(value, float) and isinstance(error, float) and error > 0):
+            return value
+        noisy = cls(value)
+        noisy.error = error
+        return noisy
 
 
 class NumberSummary(NamedTuple):
@@ -167,20 +183,26 @@ def _category_texts(name: str, summary: CategorySummary) -> dict[_Line, str]:
     texts = {_Line("heading", f"{name}, n (% of known)"): ""}
     for level, rows, share in summary.levels:
         count = _rounded_but_not_to_zero(rows, 0 if isinstance(rows, int) else 1)
-        texts[_Line("level", f"  {level}")] = f"{count} ({100 * share:.1f})" if isinstance(share, float) else count
+        texts[_Line("level", f"  {level}")] = f"{count} ({_per_cent(share)})" if isinstance(share, float) else count
     return texts
+
+
+def _per_cent(share: float) -> str:
+    return rough_text(100 * share, 100 * share.error) if isinstance(share, Noisy) else f"{100 * share:.1f}"
 
 
 def _rounded_but_not_to_zero(cell: Cell, decimals: int) -> str:
     """Return a cell as `_rounded` does, but with more digits if it would become 0, as a skewed column's median may."""
     would_become_zero = isinstance(cell, float) and cell != 0 and round(cell, decimals) == 0
-    return number_text(cell) if would_become_zero else _rounded(cell, decimals)
+    return number_text(cell) if would_become_zero and not isinstance(cell, Noisy) else _rounded(cell, decimals)
 
 
 def _rounded(cell: Cell, decimals: int) -> str:
     """Return a cell with so many decimals. A number that would need very many digits gets an exponent."""
     if cell is None or isinstance(cell, str):
         return number_text(cell)
+    if isinstance(cell, Noisy):
+        return rough_text(cell, cell.error)
     if math.isnan(cell):
         return ""
     if decimals > MAX_DECIMALS or abs(cell) >= 1e15:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, about_settings
 from p2pfl.mpc.study import Array
 from p2pfl.studies.expressions.tokens import NAME_PATTERN, NUMBER_PATTERN, Tokens
 from p2pfl.studies.rows import Rows, count, numeral
@@ -56,6 +56,7 @@ class AnyOf(NamedTuple):
 Condition = Comparison | AllOf | AnyOf
 
 
+@about_settings("where")
 def parse_filter(text: str) -> Condition:
     """Return the condition that a text states.
 
@@ -172,6 +173,7 @@ def rows_by_alternative(condition: Condition, rows: Rows, is_candidate: Array | 
     return counts
 
 
+@about_settings("where")
 def _compared(comparison: Comparison, rows: Rows, *, is_strict: bool) -> Array:
     name, sign, constant = comparison
     column = rows[name]
@@ -180,12 +182,12 @@ def _compared(comparison: Comparison, rows: Rows, *, is_strict: bool) -> Array:
     if column.levels and sign in ("==", "=", "!="):
         is_constant = [level == constant or numeral(level) == numeral(constant) for level in column.levels]
         if not any(is_constant):
-            listed = ", ".join(column.listed_levels[:10])
-            raise InvalidConfig(f"the filter: {column.name!r} has no value {constant!r}, but {listed}; see --levels")
+            problem = f"{column.name!r} has no value {constant!r}, but {', '.join(column.listed_levels[:10])}"
+            raise InvalidConfig(f"{problem}; write one of these, or list it with --levels").at("the filter")
         # `recoded` gives 1 for the rows whose level is the constant, and 0 for the others.
         return np.asarray(compare(column.recoded(is_constant), 1) & has_value)
     if math.isnan(numeral(constant)):
-        raise InvalidConfig(f"the filter: compare {column.name!r} by {sign} with a number, not {constant!r}")
+        raise InvalidConfig(f"compare {column.name!r} by {sign} with a number, not {constant!r}").at("the filter")
     if not is_strict:
         column = column.without_unlisted()
     return np.asarray(compare(column.numbers(), numeral(constant)) & has_value)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, about_settings
 from p2pfl.mpc.study import Array
 from p2pfl.studies.expressions.tokens import CALLS, Tokens
 
@@ -112,6 +112,7 @@ class Formula(NamedTuple):
 
 
 @lru_cache(maxsize=16)
+@about_settings("formula")
 def parse_formula(text: str) -> Formula:
     """Return the formula of a text.
 

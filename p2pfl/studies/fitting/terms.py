@@ -16,7 +16,7 @@ from typing import Annotated, ClassVar, Self
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, about_settings
 from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.column_names import Name, Needs, Positive, Usable
 from p2pfl.studies.expressions.formula import Formula, parse_formula, term_name
@@ -70,6 +70,7 @@ class FormulaStudy(Study):
         keys = tuple(name for name in self.key_columns() if name not in values)
         return Needs(complete=(*values, *keys), categories=categories, outcomes=outcomes, keys=keys)
 
+    @about_settings("formula")
     def _verify_form(self, formula: Formula) -> None:
         """Check that this kind of study can fit the formula, whatever the rows are."""
         left = {factor.column for factor in formula.outcome}
@@ -153,6 +154,7 @@ class FormulaStudy(Study):
         offset = self.parsed().offset
         return values_of(offset, rows) if offset else np.zeros(count(rows))
 
+    @about_settings("formula")
     def check(self, rows: Rows) -> None:
         """Check the arguments of the formula's functions, and the size of the model."""
         formula = self.parsed()
@@ -216,6 +218,7 @@ class WeightedStudy(FormulaStudy):
         return cluster_of_row
 
 
+@about_settings("weights")
 def verify_own_weights(column: Column) -> None:
     """Check that all weights are above 0. Weights of 0 would hide from the privacy rules how few rows really count."""
     advice = f'leave them out with --where "{column_text(column.name)} > 0"'

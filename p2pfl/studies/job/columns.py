@@ -74,7 +74,8 @@ def verify_declared(job: OwnJob[StudyCharter]) -> None:
         lines = (f"reading.derive.{key_of(name)} = {json.dumps(proposed[name], ensure_ascii=False)}" for name in needed)
         raise InvalidConfig(
             f"the data set {job.dataset.name} has no column {absent[0]!r}; "
-            f"to derive it as {job.proposer} does, add beside its path in peer.toml: {'; '.join(lines)}"
+            f"to derive it as {job.proposer} does, add beside its path in peer.toml: {'; '.join(lines)}",
+            settings=("dataset",),
         )
 
 
@@ -87,7 +88,9 @@ def answer_folder(home: Home, job: str) -> Path:
     answers = home.path.glob(f"{JOBS_FOLDER}/*/{ANSWER_FOLDER}")
     folders = [folder for folder in answers if folder.parent.name.startswith(job)]
     if len(folders) != 1:
-        raise InvalidConfig("--propensity needs the id of one finished regression; p2pfl jobs lists the ids")
+        raise InvalidConfig(
+            "--propensity needs the id of one finished regression; p2pfl jobs lists the ids", settings=("propensity",)
+        )
     return folders[0]
 
 
@@ -105,7 +108,8 @@ def propensity_model(job: OwnJob[StudyCharter]) -> Fitted | None:
     if earlier is None or earlier.datasets.get(job.member) != job.dataset.name:
         raise InvalidConfig(
             f"the propensity model is of no finished job in which the data set {job.dataset.name} took part; "
-            "fit it again with the members of this study"
+            "fit it again with the members of this study",
+            settings=("propensity", "dataset"),
         )
     model = load_propensity_model(earlier.folder / ANSWER_FOLDER)
     if model_columns(model) != job.charter.propensity_columns:

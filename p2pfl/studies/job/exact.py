@@ -157,7 +157,7 @@ def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
         what = f"the study has min_rows = {study.min_rows}, and the data set {job.dataset.name} needs {floor}"
         if _has_started(job):  # An approval's conditions cannot change.
             raise InvalidConfig(f"{what}; refuse the job, and have it proposed again")
-        raise InvalidConfig(f"{what}; approve with --min-rows {floor}")
+        raise InvalidConfig(f"{what}; approve with --min-rows {floor}", settings=("min_rows",))
 
 
 def _has_started(job: OwnJob[StudyCharter]) -> bool:
@@ -172,7 +172,7 @@ def _verify_consent(job: OwnJob[StudyCharter]) -> None:
     # This member's operator consents for this member, and for exposed members that do not take part in this study.
     decided_here = [name for name in exposed if name not in others]
     if without_consent := [name for name in decided_here if name not in job.options.consent]:
-        raise InvalidConfig(_exposure_text(without_consent, "you approve"))
+        raise InvalidConfig(_exposure_text(without_consent, "you approve"), settings=("consent",))
 
     consenting = job.charter.exposed
     if consenting is None:  # The approvals are not known yet, so each of the others may still consent.

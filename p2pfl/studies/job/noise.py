@@ -117,12 +117,14 @@ def person_column(dataset: Dataset) -> str | None:
             f"the data set {dataset.name} has no privacy budget, so studies with noise could add up without a limit; "
             "if these people have a budget under another data set, choose that one; "
             f"otherwise, in peer.toml, write epsilon = 8.0 under {heading}, and add that heading at the end if it "
-            "is missing; there, also set person to the column that names a person, or to false if nobody has two rows"
+            "is missing; there, also set person to the column that names a person, or to false if nobody has two rows",
+            settings=("dataset",),
         )
     if dataset.limits.person is None:
         raise InvalidConfig(
             f"the data set {dataset.name} does not say which rows are one person's; beside its epsilon in peer.toml, "
-            "set person to the column that names a person, or to false if nobody has two rows"
+            "set person to the column that names a person, or to false if nobody has two rows",
+            settings=("dataset",),
         )
     return dataset.limits.person if isinstance(dataset.limits.person, str) else None
 
@@ -190,7 +192,8 @@ def verify_settings(job: OwnJob[StudyCharter]) -> None:
     if has_started and has_too_few:
         raise InvalidConfig(
             f"the study has colluders = {job.charter.study.colluders}, and the data set {job.dataset.name} needs "
-            f"{least_colluders}; refuse the job, and have it proposed again"
+            f"{least_colluders}; refuse the job, and have it proposed again",
+            settings=("colluders", "dataset"),
         )
 
 

@@ -33,7 +33,10 @@ from p2pfl.studies.study import Prepared, Study
 def table_path(dataset: Dataset) -> Path:
     """Return the file of a data set."""
     if not isinstance(path := dataset.data.get("path"), str | os.PathLike):
-        raise InvalidConfig(f"the data set {dataset.name} has no path; a study needs a table, so add it in peer.toml")
+        raise InvalidConfig(
+            f"the data set {dataset.name} has no path; a study needs a table, so add it in peer.toml",
+            settings=("dataset",),
+        )
     return Path(path)
 
 
@@ -66,7 +69,7 @@ def prepared_rows(
     try:
         prepared = with_model_in(study, job.files).prepare(rows)
     except InvalidConfig as error:
-        raise InvalidConfig(f"{path}: {error}") from error
+        raise error.at(path) from error
     if verifies:
         verify_settled(path, prepared.warnings, options)
     # Rare values count as other by design. Frequent ones that the terms lack get a warning of their own.

@@ -37,7 +37,7 @@ class Balance(Study):
     def needs(self) -> Needs:
         """Return the columns, which may have missing values, and the weights."""
         if not self.by:
-            raise InvalidConfig("balance compares groups; name the column of the treatment with --by")
+            raise InvalidConfig("balance compares groups; name the column of the treatment with --by", settings=("by",))
         return self._weighted().needs()
 
     def expressions(self) -> tuple[str, ...]:

@@ -50,7 +50,9 @@ class Correlation(Study):
         for name in self.columns:
             rows[name].numbers()  # raises for a column of text
         if len(self.columns) < 2:
-            raise InvalidConfig("a correlation needs at least two numbers; name them with --columns")
+            raise InvalidConfig(
+                "a correlation needs at least two numbers; name them with --columns", settings=("columns",)
+            )
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the correlations, and the variances and loadings of the principal components."""

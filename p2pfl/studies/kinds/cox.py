@@ -61,7 +61,8 @@ class Cox(WeightedStudy):
         formula = self.parsed()
         if len(formula.outcome) < 2 or any(factor.function for factor in formula.outcome) or not formula.terms:
             raise InvalidConfig(
-                "the formula needs the columns of the time and the event, and a term: days + died ~ age"
+                "the formula needs the columns of the time and the event, and a term: days + died ~ age",
+                settings=("formula",),
             )
         return self.needs_with(formula.outcome[-1].column)
 
@@ -89,7 +90,9 @@ class Cox(WeightedStudy):
         verify_times(rows, start, time)
         has_event = rows[event].labels(self.positive) > 0
         if self.zph == "log":
-            verify_rows(has_event & (rows[time].numbers() == 0), "an event has the time 0", "take --zph km")
+            verify_rows(
+                has_event & (rows[time].numbers() == 0), "an event has the time 0", "take --zph km", settings=("zph",)
+            )
         self.check_exponent(rows)
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:

@@ -71,7 +71,8 @@ class Crosstab(Study):
         """Check the number of cells."""
         if len(rows[self.columns[0]].levels) * len(rows[self.columns[1]].levels) > MAX_CELLS:
             raise InvalidConfig(
-                f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; list fewer values with --levels"
+                f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; list fewer values with --levels",
+                settings=("columns",),
             )
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:

@@ -55,7 +55,7 @@ class Describe(Study):
     def needs(self) -> Needs:
         """Return the columns, which may have missing values, and the weights."""
         if self.weights in self.columns:
-            raise InvalidConfig(f"{self.weights!r} has the weights; remove it from --columns")
+            raise InvalidConfig(f"{self.weights!r} has the weights; remove it from --columns", settings=("columns",))
         if self.weights and self.quantiles != QUARTILES:
             raise InvalidConfig("weighted quantiles would show the weights of single rows; remove --quantiles")
         return Needs(self.columns, complete=(self.weights,) if self.weights else ())

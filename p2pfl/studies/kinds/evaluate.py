@@ -73,7 +73,7 @@ class Evaluate(Study):
         """Check that the options are those for a model, or those for a column of scores."""
         has_both_or_neither = bool(self.model) == bool(self.score)
         if has_both_or_neither or (self.score and not self.target):
-            raise InvalidConfig("evaluate needs either --model, or --score and --target")
+            raise InvalidConfig("evaluate needs either --model, or --score and --target", settings=("score",))
         has_model_options = self.all_rows or self.columns
         if (self.model and self.positive) or (self.score and has_model_options):
             raise InvalidConfig("--positive is for --score, and --all-rows for --model; remove it")
@@ -112,7 +112,7 @@ class Evaluate(Study):
         if count(rows) < self.min_rows and not self.where:  # A filter may leave a member with fewer rows.
             advice = WITHOUT_MEMBER if scored.is_used.all() else "add --all-rows"
             needed = f"each member needs at least {self.min_rows}"
-            raise InvalidConfig(f"only {count(rows)} rows can be scored, and {needed}; {advice}")
+            raise InvalidConfig(f"only {count(rows)} rows can be scored, and {needed}; {advice}", settings=("score",))
         unscored = int((scored.is_used & ~is_known).sum())
         return Prepared(rows, dropped=prepared.dropped + unscored, warnings=prepared.warnings)
 

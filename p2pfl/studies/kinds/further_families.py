@@ -70,7 +70,9 @@ def verify_classes(study: FormulaStudy, family: str, outcome: Column) -> None:
     has_order = is_ordered_by_user or _are_numbers(classes)
     if family == "ordinal" and not has_order:
         problem = f"the values of {outcome.name!r} have no order ({first_few(classes, 5)})"
-        raise InvalidConfig(f"{problem}; list them from lowest to highest: --levels {outcome.name}=A,B,C")
+        raise InvalidConfig(
+            f"{problem}; list them from lowest to highest: --levels {outcome.name}=A,B,C", settings=("levels",)
+        )
 
 
 def _are_numbers(levels: Sequence[str]) -> bool:

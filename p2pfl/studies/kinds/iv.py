@@ -46,11 +46,15 @@ class InformationValue(Study):
     def needs(self) -> Needs:
         """Return the columns, which may have missing values, and the target as a binary outcome."""
         if self.target in self.columns:
-            raise InvalidConfig(f"{self.target!r} is the target; remove it from --columns")
+            raise InvalidConfig(f"{self.target!r} is the target; remove it from --columns", settings=("columns",))
         if self.columns and (unknown := sorted(set(self.cuts) - set(self.columns))):
             raise InvalidConfig(f"--cuts: {unknown[0]!r} is not among the study's columns; correct the name")
         if self.columns and (unknown := sorted(set(self.not_monotone or ()) - set(self.columns))):
-            raise InvalidConfig(f"--not-monotone: {unknown[0]!r} is not among the study's columns; correct the name")
+            raise InvalidConfig(
+                f"--not-monotone: {unknown[0]!r} is not among the study's columns; correct the name",
+                settings=("not_monotone",),
+                brief=f"{unknown[0]!r} is not among the study's columns; correct the name",
+            )
         return Needs(self.columns, complete=(self.target,), outcomes=(self.target,))
 
     def subject(self) -> str:

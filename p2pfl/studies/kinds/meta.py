@@ -20,6 +20,7 @@ from p2pfl.studies.alone import run_alone
 from p2pfl.studies.answer import HIDDEN, Answer, Caution, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Positive, Usable
 from p2pfl.studies.distributions import chi_squared_p, critical_value, two_sided_p
+from p2pfl.studies.fitting.outcome_family import verify_family
 from p2pfl.studies.fitting.own_fit import own_fit
 from p2pfl.studies.fitting.random_effects import (
     SAFE_OTHERS,
@@ -107,12 +108,17 @@ class MetaAnalysis(Study):
     def needs(self) -> Needs:
         """Return the columns of the model."""
         if self.method == "REML" and not self.show_members:
-            raise InvalidConfig("REML needs every member's own estimate; add --show-members, or use --method DL")
+            raise InvalidConfig(
+                "REML needs every member's own estimate; add --show-members, or use --method DL", settings=("method",)
+            )
         model = self.own_model()
         inputs = {factor.column for factor in model.parsed().inputs()}
         splines = [factor.spline for factor in model.parsed().inputs() if factor.spline]
         if any(not spline.boundary or len(spline.knots) < spline.inner_knots for spline in splines):
-            raise InvalidConfig("each member would choose other knots; give a spline its knots= and Boundary.knots=")
+            raise InvalidConfig(
+                "each member would choose other knots; give a spline its knots= and Boundary.knots=",
+                settings=("formula",),
+            )
         absent = [name for name in self.pool if name not in inputs]
         if absent and not model.parsed().has_dot():
             raise InvalidConfig(f"--pool: the formula has no term with {absent[0]!r}; add it, or correct the name")
@@ -130,6 +136,11 @@ class MetaAnalysis(Study):
     def expressions(self) -> tuple[str, ...]:
         """Return the expressions of any study, and those of the formula."""
         return (*super().expressions(), *self.own_model().expressions())
+
+    def verify_values(self, name: str, values: Sequence[str]) -> None:
+        """Name the family that fits, if this one cannot take the outcome's values."""
+        if self.family != "cox" and name == self.own_model().parsed().outcome[0].column:
+            verify_family(self.family, name, values, positive=self.positive, has_multinomial=False)
 
     def check(self, rows: Rows) -> None:
         """Check the rows as the model does. Whether it can be fitted shows only in the run."""

@@ -52,12 +52,16 @@ class Mixed(FormulaStudy):
         """Return the formula's columns."""
         formula = self.parsed()
         if len(formula.outcome) > 1 or self.positive:
-            raise InvalidConfig("the outcome must be one number; write one column before '~', and no --positive")
+            raise InvalidConfig(
+                "the outcome must be one number; write one column before '~', and no --positive", settings=("formula",)
+            )
         if formula.offset:
-            raise InvalidConfig("the formula cannot have an offset here; make it a term")
+            raise InvalidConfig("the formula cannot have an offset here; make it a term", settings=("formula",))
         if len(formula.groups) != (0 if self.member_clusters else 1):
             raise InvalidConfig(
-                "the model needs one kind of cluster; give either one (1 | column) or --member-clusters"
+                "the model needs one kind of cluster; give either one (1 | column) or --member-clusters",
+                settings=("random_intercept", "member_clusters"),
+                brief="either choose one, or tick --member-clusters",
             )
         return self.needs_with()
 

@@ -28,6 +28,7 @@ from p2pfl.studies.fitting.families import FAMILIES
 from p2pfl.studies.fitting.glm import GlmFit, fit_glm
 from p2pfl.studies.fitting.glm_options import GlmOptions
 from p2pfl.studies.fitting.newton import Separation
+from p2pfl.studies.fitting.outcome_family import verify_family
 from p2pfl.studies.fitting.own_intercept import has_finite_intercept
 from p2pfl.studies.fitting.terms import WeightedStudy
 from p2pfl.studies.fitting.whitening import Outcome
@@ -58,9 +59,12 @@ class Regression(WeightedStudy):
         outcome = self.parsed().outcome
         has_classes = self.family in ("logistic", *WITH_CLASSES)
         if len(outcome) > 1 or (has_classes and outcome[0].function):
-            raise InvalidConfig("the formula needs one column before '~'; `time + event ~ ...` is for the study cox")
+            raise InvalidConfig(
+                "the formula needs one column before '~'; `time + event ~ ...` is for the study cox",
+                settings=("formula",),
+            )
         if self.positive and self.family != "logistic":
-            raise InvalidConfig("--positive is for --family logistic; add that, or remove it")
+            raise InvalidConfig("--positive is for --family logistic; add that, or remove it", settings=("positive",))
         if self.family in FURTHER_FAMILIES:
             self._verify_no_glm_options()
         return self.needs_with(outcome[0].column) if has_classes else self.needs_with()
@@ -70,9 +74,11 @@ class Regression(WeightedStudy):
         for option in ("robust", "weights", "cluster", "member_intercepts"):
             if getattr(self, option):
                 flag = f"--{option.replace('_', '-')}"
-                raise InvalidConfig(f"--family {self.family} has no {flag}; {self._instead_of(option)}")
+                raise InvalidConfig(
+                    f"--family {self.family} has no {flag}; {self._instead_of(option)}", settings=(option,)
+                )
         if self.family in WITH_CLASSES and self.parsed().offset:
-            raise InvalidConfig(f"--family {self.family} has no offset; make it a term")
+            raise InvalidConfig(f"--family {self.family} has no offset; make it a term", settings=("formula",))
 
     def _instead_of(self, option: str) -> str:
         """Return how to ask the same question. Without the option, it would be another."""
@@ -98,6 +104,11 @@ class Regression(WeightedStudy):
         """Return the family and the formula."""
         return f"{self.family.capitalize()} regression {self.formula}"
 
+    def verify_values(self, name: str, values: Sequence[str]) -> None:
+        """Name the family that fits, if this one cannot take the outcome's values."""
+        if name == self.parsed().outcome[0].column:
+            verify_family(self.family, name, values, positive=self.positive)
+
     def check(self, rows: Rows) -> None:
         """Check the formula, and that the outcome and the offset fit the family."""
         super().check(rows)
@@ -107,9 +118,9 @@ class Regression(WeightedStudy):
         name, y = self._outcome(rows)
         verify_size(name, y)
         if self.family in ("poisson", "negative-binomial"):
-            verify_rows(y < 0, f"the outcome {name} is negative", "choose another --family")
+            verify_rows(y < 0, f"the outcome {name} is negative", "choose another --family", settings=("family",))
         if self.family == "gamma":
-            verify_rows(y <= 0, f"the outcome {name} is 0 or negative", "choose another --family")
+            verify_rows(y <= 0, f"the outcome {name} is 0 or negative", "choose another --family", settings=("family",))
         if self.family != "linear":
             self.check_exponent(rows)
         if self.parsed().offset and self.family in FAMILIES:

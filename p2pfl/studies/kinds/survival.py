@@ -152,7 +152,9 @@ class Survival(Study):
         for level in self.competing or ():
             if level not in column.listed_levels or level == column.event(self.positive):
                 others = [each for each in column.listed_levels if each != column.event(self.positive)]
-                raise InvalidConfig(f"--competing cannot be {level!r}; choose among {first_few(others, 5)}")
+                raise InvalidConfig(
+                    f"--competing cannot be {level!r}; choose among {first_few(others, 5)}", settings=("competing",)
+                )
             statuses[column.values == column.levels.index(level)] = COMPETING
         return statuses
 

@@ -86,7 +86,9 @@ class Trees(Study):
         """Check that no column has two roles, and that each monotone column is an input with one direction."""
         for name in target_and_weights:
             if name in self.columns or target_and_weights.count(name) > 1:
-                raise InvalidConfig(f"{name!r} can be only one of the target, the weights and an input; remove it")
+                raise InvalidConfig(
+                    f"{name!r} can be only one of the target, the weights and an input; remove it", column=name
+                )
         if not self.columns:  # The default inputs are not known yet.
             return
         monotone = (*self.increasing, *self.decreasing)
@@ -106,7 +108,10 @@ class Trees(Study):
         """Check the target, the weights, and the monotone columns."""
         target = rows[self.target]
         if target.levels and self.predicts == "number":
-            raise InvalidConfig(f"the target {self.target!r} holds text or listed values; remove --predicts number")
+            raise InvalidConfig(
+                f"the target {self.target!r} holds text or listed values; remove --predicts number",
+                settings=("predicts",),
+            )
         if target.levels:
             target.verify_listed()
         if self.weights:

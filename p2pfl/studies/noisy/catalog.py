@@ -40,5 +40,7 @@ def noisy_of(terms: Study) -> NoisyStudy[Any]:
     """
     if terms.kind not in NOISY:
         reason = _NOT_OFFERED.get(terms.kind, "it has no form with noise")
-        raise InvalidConfig(f"{terms.kind} takes no --epsilon, because {reason}, or remove --epsilon")
+        raise InvalidConfig(
+            f"{terms.kind} takes no --epsilon, because {reason}, or remove --epsilon", settings=("epsilon",)
+        )
     return NOISY[terms.kind](terms)

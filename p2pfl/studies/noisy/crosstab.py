@@ -39,7 +39,10 @@ class NoisyCrosstab(NoisyStudy[Crosstab]):
         height, width = (len(columns[name].values or ()) + 1 for name in self.terms.columns)
         if height * width > MAX_CELLS:
             names = " and ".join(self.terms.columns)
-            raise InvalidConfig(f"{names} give more than {MAX_CELLS:,} cells; list fewer values with --levels")
+            raise InvalidConfig(
+                f"{names} give more than {MAX_CELLS:,} cells; list fewer values with --levels",
+                settings=("levels", "columns"),
+            )
 
     def compute(self, gate: Gate, rows: Rows) -> Sums[Answer]:
         """Return the noisy counts with their margins, and the test.

@@ -20,9 +20,17 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.mpc.study import Array, Sums
-from p2pfl.studies.answer import Answer, Caution, Cell, Table
+from p2pfl.studies.answer import Answer, Caution, Cell, Table, error_of_interval
 from p2pfl.studies.descriptive.column_summaries import Key
-from p2pfl.studies.descriptive.table_one import ALL, CategorySummary, LevelSummary, NumberSummary, Summary, percent
+from p2pfl.studies.descriptive.table_one import (
+    ALL,
+    CategorySummary,
+    LevelSummary,
+    Noisy,
+    NumberSummary,
+    Summary,
+    percent,
+)
 from p2pfl.studies.kinds.describe import Describe
 from p2pfl.studies.noisy.cells import groups_of
 from p2pfl.studies.noisy.describe_groups import Groups, large_groups
@@ -40,7 +48,7 @@ from p2pfl.studies.noisy.survey import (
     rounded,
     survey,
 )
-from p2pfl.studies.rows import Column, Rows
+from p2pfl.studies.rows import Column, Rows, first_few
 
 SURVEY_SHARE = 0.12
 """The share of the privacy budget for the survey."""
@@ -51,6 +59,11 @@ MOMENTS_WEIGHT = 1.5
 BIN_DEVIATIONS = 6
 """In a group of average size, a bin for quantiles has about so many times as many rows as its noise's deviation."""
 _MIN_BINS, _MAX_BINS = 8, 256
+_LEFT_OUT = {
+    "mean": "A mean is left out where it does not stand out of the noise, for",
+    "deviation": "A standard deviation (SD) is left out where it does not stand out of the noise, for",
+    "quantiles": "A quantile is left out where it does not stand out of the noise, for",
+}
 _NO_ESTIMATE: tuple[Cell, ...] = (None, None, None, None)
 """The estimate, the error and the two ends of the interval, for a figure that the noise hides."""
 
@@ -125,7 +138,7 @@ class NoisyDescribe(NoisyStudy[Describe]):
             *for_programs,
             intervals_table(["column", "group", "figure"], intervals),
         ]
-        return Answer(tables, self._notes(groups, noise, limits, beyond_limits))
+        return Answer(tables, [*self._notes(groups, noise, limits, beyond_limits), *_notes_on_gaps(summaries)])
 
     def _limited_moments(
         self, gate: Gate, numbers: Mapping[str, Array], histograms: Mapping[str, Histogram], groups: Groups
@@ -171,6 +184,20 @@ class NoisyDescribe(NoisyStudy[Describe]):
         if len(groups.sizes) > 2:  # With all rows as one entry, there are at least two groups to compare.
             notes.append("Noise makes SMD larger, and it has no interval. It is the mean over all pairs of groups.")
         return notes
+
+
+def _notes_on_gaps(summaries: Mapping[Key, Summary]) -> list[str]:
+    """Return a note for each kind of figure that is left out of some number's summary."""
+    lacking: dict[str, dict[str, None]] = {}
+    for (name, _), summary in summaries.items():
+        if isinstance(summary, NumberSummary):
+            figures = {"mean": [summary.mean], "deviation": [summary.deviation], "quantiles": summary.quantiles}
+            for figure in (figure for figure, cells in figures.items() if None in cells):
+                lacking.setdefault(figure, {})[name] = None
+    return [
+        f"{_LEFT_OUT[figure]} {first_few([*names], 10)}; more rows, fewer columns or a higher --epsilon would help."
+        for figure, names in lacking.items()
+    ]
 
 
 def _bin_edges(histogram: Histogram, limits: Limits, rows_per_bin: float) -> Array:
@@ -230,7 +257,13 @@ def _number_summary(
     lines: list[list[Cell]] = [[f"mean of {limits}", mean, *error_of_mean]]
     for name, figure in {"their deviation": deviation, **quantiles}.items():
         lines.append([name, figure.value, None, figure.low, figure.high])  # These have no standard error.
-    return NumberSummary(present, mean, deviation.value, [each.value for each in quantiles.values()]), lines
+    error = error_of_mean[0]
+    # An interval may lack an end. The mean's error is then the nearest that is known.
+    shown = [
+        Noisy.of(each.value, error_of_interval(each.low, each.high) or error)
+        for each in (deviation, *quantiles.values())
+    ]
+    return NumberSummary(present, Noisy.of(mean, error), shown[0], shown[1:]), lines
 
 
 def _standard_deviation(variance: Estimate | None) -> _Figure:
@@ -253,7 +286,7 @@ def _category_summary(column: Column, counts: _Counts) -> tuple[CategorySummary,
     summaries = []
     lines = []
     for level, rows, (share, *error_of_share) in zip(levels, rows_by_level.tolist(), shares, strict=True):
-        summaries.append(LevelSummary(level, max(round(rows), 0), share))
+        summaries.append(LevelSummary(level, max(round(rows), 0), Noisy.of(share, error_of_share[0])))
         lines.append([f"share of {level}", share, *error_of_share])
     return CategorySummary(counts.present, summaries), lines
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.mpc.study import Array
-from p2pfl.studies.answer import Cell, Table
+from p2pfl.studies.answer import WITH_ERROR, Cell, Table
 from p2pfl.studies.distributions import critical_value
 
 DRAWS = 300
@@ -106,7 +106,7 @@ def intervals_table(keys: Sequence[str], lines: Iterable[Sequence[Cell]]) -> Tab
         keys: the heads of the first columns, which say which figure a line is about.
         lines: each has a cell for each key, and then the four of `Estimate.cells`.
     """
-    head = [*keys, "estimate", "error", "2.5 %", "97.5 %"]
+    head = [*keys, *WITH_ERROR]
     return Table("intervals", "Standard errors, with the noise", head, list(lines))
 
 

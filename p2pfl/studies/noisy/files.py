@@ -69,7 +69,11 @@ def draft_noisy(study: Study, paths: Sequence[Path], options: ReadOptions) -> tu
     study = study.completed(_refuse_to_choose_columns)
     names = study.all_needs().names()
     if unused := sorted(set(study.levels) - set(names)):
-        raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
+        raise InvalidConfig(
+            f"--levels: the study does not read a column {unused[0]!r}; correct the name",
+            settings=("levels",),
+            brief=f"the study does not read a column {unused[0]!r}; correct the name",
+        )
     for path in paths:
         verify_header(path, names, options)
     _verify_categories_listed(study, options)
@@ -79,7 +83,9 @@ def draft_noisy(study: Study, paths: Sequence[Path], options: ReadOptions) -> tu
 
 
 def _refuse_to_choose_columns() -> NoReturn:
-    raise InvalidConfig("a study with noise cannot choose its columns by the rows; name them with --columns")
+    raise InvalidConfig(
+        "a study with noise cannot choose its columns by the rows; name them with --columns", settings=("columns",)
+    )
 
 
 def _verify_categories_listed(study: Study, options: ReadOptions) -> None:
@@ -95,7 +101,7 @@ def _verify_categories_listed(study: Study, options: ReadOptions) -> None:
     # Only the rows could tell which of the other columns hold text.
     if others := ", ".join(name for name in unlisted if name not in categories):
         message += f"; do the same for each of these that is a category: {others}"
-    raise InvalidConfig(message)
+    raise InvalidConfig(message, settings=("levels",))
 
 
 def verify_own_rows(path: Path, schema: Schema, options: ReadOptions) -> None:
@@ -118,9 +124,10 @@ def verify_own_rows(path: Path, schema: Schema, options: ReadOptions) -> None:
             example = columns.cell_texts(name)[int(columns.numbers_of_rows.searchsorted(lost.first))]
             as_missing = setting(name, "missing", json.dumps([example[:QUOTED_LENGTH]], ensure_ascii=False))
             raise InvalidConfig(
-                f"{path}: column {name!r} has text such as {quoted(example)} in {lost}, which a study with noise would "
-                f"lose; list a category's values with --levels {name}=A,B, or set {as_missing}"
-            )
+                f"column {name!r} has text such as {quoted(example)} in {lost}, which a study with noise would "
+                f"lose; list a category's values with --levels {name}=A,B, or set {as_missing}",
+                settings=("levels",),
+            ).at(path)
 
 
 def _column_terms(study: Study, name: str, options: ReadOptions) -> ColumnTerms:
@@ -142,20 +149,21 @@ def verify_header(path: Path, wanted: Sequence[str], options: ReadOptions) -> No
     dialect = answers_about(path, options, DP_LEAD)
     if options.skip:  # Removing one person shifts the rows below, so the same numbers would skip other people.
         raise InvalidConfig(
-            f"{path}: a study with noise cannot skip rows by their number; remove them, and reading.skip"
-        )
+            "a study with noise cannot skip rows by their number; remove them, and reading.skip", settings=("dataset",)
+        ).at(path)
     # Joining lines would let one change how others are read. Taken singly, one person's text could pass for many.
     if dialect.text is not None and declares_line_breaks(options):
         raise InvalidConfig(
-            f"{path}: a study with noise cannot read cells with line breaks; export Parquet, or remove them and "
-            "set reading.line_breaks = false"
-        )
+            "a study with noise cannot read cells with line breaks; export Parquet, or remove them and "
+            "set reading.line_breaks = false",
+            settings=("dataset",),
+        ).at(path)
     sources = sources_of(wanted, options.derive)
     names = matched_names(header_names(path, dialect), sources)
     if fault := next(name_faults(names, sources), None):
         is_stored = dialect.stamp is not None
         advice = f"{fault.advice} ({GUESS_AGAIN})" if is_stored else fault.advice
-        raise InvalidConfig(f"{path}: {fault.problem}", advice=advice)
+        raise InvalidConfig(fault.problem, advice=advice, column=fault.column).at(path)
     # Deriving the columns of a table without rows raises the errors of their formulas.
     no_cells = pa.table({str(names.index(name)): text_array([]) for name in sources})
     with_derived_cells(replace(columns_of(names, no_cells), options=options), wanted, dialect)

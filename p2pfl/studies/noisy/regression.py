@@ -72,18 +72,23 @@ class NoisyRegression(NoisyStudy[Regression]):
     def __init__(self, terms: Regression) -> None:
         if terms.family != "logistic":
             problem = "with noise a regression must be logistic, because limiting another outcome biases the fit unseen"
-            raise InvalidConfig(f"{problem}; add --family logistic, or use describe --by")
+            raise InvalidConfig(f"{problem}; add --family logistic, or use describe --by", settings=("family",))
         super().__init__(terms)
         formula = terms.parsed()
         if formula.has_dot():
             raise InvalidConfig(
-                "a study with noise cannot choose its columns by the rows; name them in place of the '.'"
+                "a study with noise cannot choose its columns by the rows; name them in place of the '.'",
+                settings=("formula",),
             )
         if formula.offset:
-            raise InvalidConfig("with noise a formula has no offset, because it has no bound; make it a term")
+            raise InvalidConfig(
+                "with noise a formula has no offset, because it has no bound; make it a term", settings=("formula",)
+            )
         if any(len(term) > 1 for term in formula.terms):
             problem = "with noise a formula has no interactions, because their small cells drown in it"
-            raise InvalidConfig(f"{problem}; write + in their place, or fit each group with --where")
+            raise InvalidConfig(
+                f"{problem}; write + in their place, or fit each group with --where", settings=("formula",)
+            )
 
     def why_not(self, term: str) -> str:
         """Return why an option is refused with noise, as a clause for the error."""
@@ -98,7 +103,9 @@ class NoisyRegression(NoisyStudy[Regression]):
         rows = no_rows(columns)
         self.terms.check(rows)
         if self._inputs(rows).listed_width > MAX_WIDTH:
-            raise InvalidConfig(f"with noise a model has at most {MAX_WIDTH} columns; leave terms or levels out")
+            raise InvalidConfig(
+                f"with noise a model has at most {MAX_WIDTH} columns; leave terms or levels out", settings=("formula",)
+            )
 
     def is_usable(self, rows: Rows) -> Array:
         """Return the rows for which each function of the formula is defined."""

@@ -88,11 +88,14 @@ def _numeric_parts(factor: Factor) -> dict[str, Part]:
         return {str(factor): part_of(factor)}
     if not spline.boundary or len(spline.knots) < spline.inner_knots:
         example = f"{factor.function}({factor.column}, knots = c(40, 60), Boundary.knots = c(20, 80))"
-        raise InvalidConfig(f"with noise the knots of {factor} cannot come from the rows; give them, as in {example}")
+        raise InvalidConfig(
+            f"with noise the knots of {factor} cannot come from the rows; give them, as in {example}",
+            settings=("formula",),
+        )
     low, high = spline.boundary
     knots = (low, *spline.knots, high)
     if np.diff(knots).min() < max(SMALLEST, LEAST_GAP * (high - low)):
-        raise InvalidConfig(f"two knots of {factor} are nearly the same; remove one")
+        raise InvalidConfig(f"two knots of {factor} are nearly the same; remove one", settings=("formula",))
     return basis_at(factor, knots, spline.degree).columns
 
 

@@ -65,7 +65,9 @@ class NoisyStudy[Terms: Study](ABC):
             if not is_default and name not in (*_ALWAYS_OFFERED, *self.offered):
                 advice = _INSTEAD.get(name, "remove it")
                 option = f"--{name.replace('_', '-')}"
-                raise InvalidConfig(f"{terms.kind} has no {option} with noise{self.why_not(name)}; {advice}")
+                raise InvalidConfig(
+                    f"{terms.kind} has no {option} with noise{self.why_not(name)}; {advice}", settings=(name,)
+                )
 
     def why_not(self, term: str) -> str:
         """Return why a term is not offered, as ", because ..."; empty if there is no more to say."""
@@ -85,7 +87,9 @@ class NoisyStudy[Terms: Study](ABC):
     def verify_terms(self, columns: Schema) -> None:
         """Check all that can be wrong with the terms, without any row. After this, no table makes the study fail."""
         if self.terms.by and len(columns[self.terms.by].values or ()) > MAX_GROUPS:
-            raise InvalidConfig(f"column {self.terms.by!r} has more than {MAX_GROUPS} values; list fewer")
+            raise InvalidConfig(
+                f"column {self.terms.by!r} has more than {MAX_GROUPS} values; list fewer", settings=("by",)
+            )
         self.verify(columns)
         # A trial on an empty table raises the errors of the filter.
         empty_table = {name: Column(name, np.zeros(0), terms) for name, terms in columns.items()}

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pfl.core.errors import about_settings
 from p2pfl.mpc.study import Array
 from p2pfl.studies.rows import Rows, count, verify_rows
 
@@ -93,9 +94,12 @@ def starts_of(rows: Rows, start: str | None) -> Array:
 
 def verify_times(rows: Rows, start: str | None, time: str) -> None:
     """Check that no time is negative, and that each row starts before it ends."""
-    times = rows[time].numbers()
-    verify_rows(times < 0, f"the time {time!r} is negative", "correct them")
-    if start:
+    with about_settings("time"):
+        times = rows[time].numbers()
+        verify_rows(times < 0, f"the time {time!r} is negative", "correct them", column=time)
+    if not start:
+        return
+    with about_settings("start", "formula"):
         verify_rows(rows[start].numbers() < 0, f"the time {start!r} is negative", "correct them")
         advice = "correct them, or take them out of the table"
         verify_rows(rows[start].numbers() >= times, f"{time!r} is not after {start!r}", advice)

@@ -108,13 +108,14 @@ class VerticalKind(Kind[VerticalCharter]):
         if terms.has_transfer_tags and not is_holder and "transfers" not in job.options.consent:
             raise InvalidConfig(
                 f"with --tags transfers, {terms.holder} can test any number of guessed ids if it cheats; ask for a "
-                "job without that option, or add --consent transfers"
+                "job without that option, or add --consent transfers",
+                settings=("consent",),
             )
         verify_consent(job)
         people = own_people(job)
         verify_settled(table_path(job.dataset), people.stops, options_of(job.dataset.data))
         if is_holder and (fault := too_few_ids(terms, len(people.ids))):
-            raise InvalidConfig(fault)
+            raise InvalidConfig(fault, settings=("id",))
         return notes_and_warnings(job, people)
 
     def consents(self, job: OwnJob[VerticalCharter]) -> tuple[str, ...] | None:

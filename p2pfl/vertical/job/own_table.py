@@ -38,5 +38,7 @@ def people_in(dataset: Dataset, terms: VerticalTerms, choices: Choices, *, is_ho
 def table_path(dataset: Dataset) -> Path:
     """Return the path of a data set's table."""
     if not isinstance(path := dataset.data.get("path"), str | Path):
-        raise InvalidConfig(f"the data set {dataset.name} has no path; name its table in peer.toml")
+        raise InvalidConfig(
+            f"the data set {dataset.name} has no path; name its table in peer.toml", settings=("dataset",)
+        )
     return Path(path)

@@ -92,7 +92,9 @@ def _terms_of_dates(path: Path, name: str, options: ReadOptions) -> ColumnTerms:
     if is_month.all():
         return _MONTHS
     as_dates = setting(name, "notation", '"date"')
-    raise InvalidConfig(f"{path}: {name!r} holds no dates; give --held-out-from another column, or set {as_dates}")
+    raise InvalidConfig(
+        f"{name!r} holds no dates; give --held-out-from another column, or set {as_dates}", settings=("held_out_from",)
+    ).at(path)
 
 
 def labels_of(path: Path, table: Table, terms: VerticalTerms, options: ReadOptions) -> Labels:
@@ -137,9 +139,10 @@ def _checked_target(
     y, classes = _target(path, target, table[target], is_number=options.of(target).kind == "number")
     if _is_for_information_values(terms) and not classes:
         raise InvalidConfig(
-            f"{path}: the target {target!r} is a number, and information values need two classes; add a column that "
-            "says whether it exceeds a limit, and name that with --target"
-        )
+            f"the target {target!r} is a number, and information values need two classes; add a column that "
+            "says whether it exceeds a limit, and name that with --target",
+            settings=("target",),
+        ).at(path)
     notes: list[str] = []
     if not classes and len(np.unique(y)) <= MAX_CLASSES:
         notes.append(f"{target}: has few values, and the model predicts it as a number")
@@ -150,9 +153,10 @@ def _checked_target(
     elif classes and not _is_for_information_values(terms) and folded(classes[1]) not in YES | {"1"}:
         # Information values are the same for either class. Points, reasons and lifts are not.
         raise InvalidConfig(
-            f"{path}: the target {target!r} has the classes {listed(classes)}, and a model must know the event, such "
-            "as the bad one; name it with --positive"
-        )
+            f"the target {target!r} has the classes {listed(classes)}, and a model must know the event, such "
+            "as the bad one; name it with --positive",
+            settings=("positive",),
+        ).at(path)
     return y, classes, notes
 
 
@@ -161,7 +165,9 @@ def _verify_time_split(path: Path, name: str, day: date, is_late: Array, dates: 
     dated_rows = (~dates.missing).sum()
     if not 0 < is_late.sum() < dated_rows:
         which = "before" if is_late.any() else "on or after"
-        raise InvalidConfig(f"{path}: no {name!r} is {which} {day}; give --held-out-from another date")
+        raise InvalidConfig(
+            f"no {name!r} is {which} {day}; give --held-out-from another date", settings=("held_out_from",)
+        ).at(path)
 
 
 def _verify_class_sizes(path: Path, y: Array, classes: tuple[str, ...]) -> None:
@@ -172,9 +178,10 @@ def _verify_class_sizes(path: Path, y: Array, classes: tuple[str, ...]) -> None:
     for label, name in enumerate(classes):
         if (rows := int((y == label).sum())) < MIN_CLASS_PEOPLE:
             raise InvalidConfig(
-                f"{path}: has {counted(rows, 'row')} of the class {name!r}, and information values need "
-                f"{MIN_CLASS_PEOPLE} people, or they could show single ones; bring more"
-            )
+                f"has {counted(rows, 'row')} of the class {name!r}, and information values need "
+                f"{MIN_CLASS_PEOPLE} people, or they could show single ones; bring more",
+                settings=("target",),
+            ).at(path)
 
 
 def _is_late(dates: Column, day: date) -> Array:
@@ -214,9 +221,10 @@ def _numbers_of_levels(path: Path, name: str, column: Column) -> Array:
         rows_of_level = np.bincount(codes[~column.missing], minlength=len(column.levels))
         rarest = column.levels[rows_of_level.argmin()]
         raise InvalidConfig(
-            f"{path}: the target {name!r} has {len(column.levels)} classes ({listed(column.levels)}); it needs two, or "
-            f"numbers. Merge some, or leave rows out with {setting(name, 'missing', f'[{rarest!r}]')}"
-        )
+            f"the target {name!r} has {len(column.levels)} classes ({listed(column.levels)}); it needs two, or "
+            f"numbers. Merge some, or leave rows out with {setting(name, 'missing', f'[{rarest!r}]')}",
+            settings=("target",),
+        ).at(path)
     numbers: Array = np.where(column.missing, np.nan, np.array(column.levels, float)[codes])
     return numbers
 
@@ -233,9 +241,10 @@ def _refuse_stray_values(path: Path, name: str, values: Array, counts: Array) ->
         leave_out = setting(name, "missing", f"[{strays}]")
         as_number = setting(name, "kind", '"number"')
         raise InvalidConfig(
-            f"{path}: the target {name!r} is {first} or {second}, but {strays} in {counted(stray_rows, 'row')}; "
-            f"correct that, leave such rows out with {leave_out}, or predict a number with {as_number}"
-        )
+            f"the target {name!r} is {first} or {second}, but {strays} in {counted(stray_rows, 'row')}; "
+            f"correct that, leave such rows out with {leave_out}, or predict a number with {as_number}",
+            settings=("target",),
+        ).at(path)
 
 
 def _as_texts(numbers: Array) -> tuple[str, ...]:
@@ -246,16 +255,17 @@ def _place_of_positive(path: Path, terms: VerticalTerms, classes: tuple[str, ...
     """Return the place in `classes` of the class that `--positive` names."""
     if not classes:
         raise InvalidConfig(
-            f"{path}: the target {terms.target!r} is a number, and has no classes; leave --positive out"
-        )
+            f"the target {terms.target!r} is a number, and has no classes; leave --positive out", settings=("positive",)
+        ).at(path)
     if terms.positive in classes:
         return classes.index(terms.positive)
     for place, name in enumerate(classes):
         if folded(name) == folded(str(terms.positive)):
             return place
     raise InvalidConfig(
-        f"{path}: the target {terms.target!r} has no class {terms.positive!r}; give --positive one of {listed(classes)}"
-    )
+        f"the target {terms.target!r} has no class {terms.positive!r}; give --positive one of {listed(classes)}",
+        settings=("positive",),
+    ).at(path)
 
 
 def _weights(path: Path, name: str, column: Column) -> Array:
@@ -263,9 +273,12 @@ def _weights(path: Path, name: str, column: Column) -> Array:
     weights = column.clipped()
     if (is_negative := weights < 0).any():
         raise InvalidConfig(
-            f"{path}: the weights {name!r} are negative in {counted(int(is_negative.sum()), 'row')}, first in row "
-            f"{is_negative.argmax() + 1} below the header; correct them"
-        )
+            f"the weights {name!r} are negative in {counted(int(is_negative.sum()), 'row')}, first in row "
+            f"{is_negative.argmax() + 1} below the header; correct them",
+            settings=("weights",),
+        ).at(path)
     if not (weights > 0).any():
-        raise InvalidConfig(f"{path}: no weight in {name!r} is above 0; give --weights another column")
+        raise InvalidConfig(
+            f"no weight in {name!r} is above 0; give --weights another column", settings=("weights",)
+        ).at(path)
     return weights

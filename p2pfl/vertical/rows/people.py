@@ -142,25 +142,36 @@ def _verify_choices(terms: VerticalTerms, choices: Choices, *, is_holder: bool) 
     """Refuse a wrong number of id columns, and choices that do not apply to this job or this member."""
     if len(set(choices.id)) != terms.id_parts:
         what = "the column of ids" if terms.id_parts == 1 else f"the {terms.id_parts} columns of an id, each"
-        raise InvalidConfig(f"name {what} with --id")
+        raise InvalidConfig(f"name {what} with --id", settings=("id",))
     if choices.columns and not terms.has_target:
-        raise InvalidConfig(f"columns: a {terms.action} reads only ids; leave it out")
+        raise InvalidConfig(
+            f"columns: a {terms.action} reads only ids; leave it out",
+            settings=("columns",),
+            brief="does not apply to what this job does; leave it empty",
+        )
     if choices.person and not (is_holder and terms.has_target):
-        raise InvalidConfig("person: only the label holder of a model chooses it; leave it out")
+        raise InvalidConfig(
+            "person: only the label holder of a model chooses it; leave it out",
+            settings=("person",),
+            brief="does not apply to what this job does; leave it empty",
+        )
 
 
 def _verify_levels_for_trees(path: Path, columns: Mapping[str, ColumnTerms]) -> None:
     for name, levels in zip(columns, levels_of(columns), strict=True):
         if levels > MAX_BINS:
             raise InvalidConfig(
-                f"{path}: column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out"
-            )
+                f"column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out",
+                column=name,
+            ).at(path)
 
 
 def _verify_scorecard_choices(path: Path, terms: VerticalTerms, choices: Choices, columns: Collection[str]) -> None:
     """Refuse choices for a scorecard, a model that is a table of points, if they would have no effect in this job."""
     if "reasons" in choices.consent and not terms.partner_reasons:
-        raise InvalidConfig("consent: the job has no --partner-reasons, so it names no column; leave reasons out")
+        raise InvalidConfig(
+            "consent: the job has no --partner-reasons, so it names no column; leave reasons out", settings=("consent",)
+        )
     if choices.not_monotone and not terms.monotone:
         raise InvalidConfig("not_monotone: the job has no --monotone, so all points may rise and fall; leave it out")
     for name in choices.not_monotone:
@@ -198,7 +209,7 @@ def by_person(
     try:
         all_ids = table_ids(table.texts, terms, options)
     except InvalidConfig as error:
-        raise InvalidConfig(f"{path}: {error}") from None
+        raise InvalidConfig(str(error), settings=("id",)).at(path) from None
     row_ids = all_ids.by_row  # Each row's cleaned id, which is empty if the row has none.
     notes = [*notes, *map(_reading_note, table.notes), *all_ids.notes]
     has_id = row_ids.sizes() > 0
@@ -220,18 +231,18 @@ def by_person(
     one_row_per_id, id_of_row = row_ids.distinct()
     ids = row_ids.take(one_row_per_id)
     if not 0 < len(ids) <= MAX_IDS:
-        raise InvalidConfig(f"{path}: has {len(ids):,} usable ids; a job needs 1 to {MAX_IDS:,}")
+        raise InvalidConfig(f"has {len(ids):,} usable ids; a job needs 1 to {MAX_IDS:,}", settings=("id",)).at(path)
     if len(ids) < len(readable_rows):  # A row without a target also shows how the table tells its ids apart.
         try:
             refuse_merged_ids(all_texts, all_ids.by_row, readable_rows, terms, options)
         except InvalidConfig as error:
-            raise InvalidConfig(f"{path}: {error}") from None
+            raise InvalidConfig(str(error), settings=("keep", "id")).at(path) from None
     if len(ids) < len(rows):
         duplicates = _duplicates_text(table, id_of_row, rows)
         if refuses_duplicates:
             raise InvalidConfig(
-                f"{path}: {duplicates}; a partner needs one row for each person, so merge or remove them"
-            )
+                f"{duplicates}; a partner needs one row for each person, so merge or remove them", settings=("id",)
+            ).at(path)
         notes.append(f"{duplicates}; such rows count as one person")
     people = People(
         ids,
@@ -291,7 +302,7 @@ def _drafted_columns(
     """Guess from the file how to read the model's inputs and the target. Return that by column, and notes on it."""
     ids = {folded(name) for name in choices.id}  # Names are compared in a normal form.
     if target is not None and folded(target) in ids:
-        raise InvalidConfig(f"{target!r} cannot be both the id and the target")
+        raise InvalidConfig(f"{target!r} cannot be both the id and the target", settings=("target",))
     not_for_model = ids | {folded(name) for name in weights_and_dates}
     drafted, notes = draft_terms([path], choices.columns or None, options, target)
     columns = {
@@ -302,7 +313,9 @@ def _drafted_columns(
     inputs = len(columns) if target is None else len(columns) - 1
     # A label holder may bring only its target, but a partner without columns has nothing to add.
     if inputs > MAX_COLUMNS or (target is None and not inputs):
-        raise InvalidConfig(f"{path}: has {inputs:,} usable columns beside the id; a model needs 1 to {MAX_COLUMNS:,}")
+        raise InvalidConfig(
+            f"has {inputs:,} usable columns beside the id; a model needs 1 to {MAX_COLUMNS:,}", settings=("columns",)
+        ).at(path)
     return columns, [
         note for note in notes if _is_worth_telling(note) and folded(note.column or "") not in not_for_model
     ]

@@ -35,7 +35,10 @@ def with_person(terms: VerticalTerms, holder: People, names: Sequence[str]) -> V
     id_columns = [folded(name) for name in holder.written]  # `written` has the id's cells by column name.
     for name in names:
         if folded(name) not in id_columns:
-            raise InvalidConfig(f"--person {name}: is no column of the id; all members must also name it with --id")
+            raise InvalidConfig(
+                f"--person {name}: is no column of the id; all members must also name it with --id",
+                settings=("person",),
+            )
     if not terms.has_target or terms.id_parts == 1:
         return terms
     if names:

@@ -107,7 +107,8 @@ def test_the_approver_reads_both_epsilons_and_what_is_left(tmp_path):
             banks.step(name, job)
     assert checked_by(banks["bank-a"], CROSSTAB).notes[-2:] == (
         "noise: epsilon 1 for each customer against any 1 member; 1.83 against all 3 others together",
-        "with it, all studies of loans have epsilon 2.14 and 3.97; 90% of the budget is left",
+        "with this study, the dataset loans will have spent epsilon 2.14 on all studies, or 3.97 if all other members "
+        "collude; 90% of the budget is left",
     )
     assert job.judgment().verdict is Verdict.BOUNDED
     assert "1.83 against all 3 others together" in job.summary().noise

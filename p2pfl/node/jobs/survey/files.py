@@ -5,12 +5,10 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import Lists
 from p2pfl.core.survey import MAX_BYTES, SurveyTerms, lists_content, parse_lists
-from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.run_files import OWN_VALUES, RUN_FOLDER
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.jobs.survey.entries import entries_in, size_for
 
-OWN_VALUES = f"{RUN_FOLDER}/own-values.json"
-"""Written once. It never leaves the member."""
 AGREED = f"{RUN_FOLDER}/agreed"
 """Is there once all members have shown that they have the stored total."""
 OVERFLOWED = f"{RUN_FOLDER}/overflowed"

@@ -8,7 +8,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.inputs import Lists
 from p2pfl.core.settings import validate
 from p2pfl.core.survey import MAX_BYTES, VALUES_FILE, SurveyCharter, SurveyTerms
-from p2pfl.core.text import counted, quoted
+from p2pfl.core.text import quoted
 from p2pfl.core.verdict import CARRIED_SCRIPT, Judgment
 from p2pfl.gossip.exact_sum.study import MAX_MEMBERS
 from p2pfl.gossip.round.rules import MIN_MASKED
@@ -32,7 +32,7 @@ from p2pfl.node.jobs.kind import (
 )
 from p2pfl.node.jobs.survey.entries import size_for
 from p2pfl.node.jobs.survey.files import AGREED, OVERFLOWED, own_values, read_lists
-from p2pfl.node.jobs.survey.summary import JUDGMENT, SHOWN_VALUES, list_lines, survey_facts
+from p2pfl.node.jobs.survey.summary import JUDGMENT, SHOWN_VALUES, list_lines, survey_facts, survey_title
 from p2pfl.node.jobs.training.job_shared import exposure_warnings
 
 
@@ -45,7 +45,7 @@ class Survey(Kind[SurveyCharter]):
 
     def draft(self, request: Request) -> tuple[str, Values]:
         terms = validate(SurveyTerms, dict(request.values), "the survey")
-        return f"the values of {counted(len(terms.lists), 'list')}", {"survey": terms.model_dump(mode="json")}
+        return survey_title(terms), {"survey": terms.model_dump(mode="json")}
 
     def draft_again(self, request: Request, earlier: Job[SurveyCharter]) -> tuple[str, Values]:
         """Ask for the same lists; after an overflow, with the next size."""

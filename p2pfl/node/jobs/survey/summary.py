@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.core.inputs import FEW_ROWS, Lists
-from p2pfl.core.survey import SurveyCharter, Value
+from p2pfl.core.survey import SurveyCharter, SurveyTerms, Value
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.core.text import counted, printable, size_text
 from p2pfl.core.verdict import Judgment, Verdict
@@ -23,6 +23,11 @@ _LEARNED = (
     "among three members, one that knows the proposer's values learns those that only the third has; "
     "a table that overflows still gives up values; a malicious member can change the result"
 )
+
+
+def survey_title(terms: SurveyTerms) -> str:
+    """Return the title of a survey whose proposer gives none."""
+    return f"the values of {counted(len(terms.lists), 'list')}"
 
 
 def survey_facts(job: Job[SurveyCharter]) -> list[Fact]:

@@ -92,7 +92,9 @@ def draft_training(request: Request) -> tuple[str, Values]:
     if not draft.training.rounds and not draft.is_script:
         raise InvalidConfig(
             "the job: with 0 rounds it would train nothing, and only a script's job can evaluate; give --rounds 1 or "
-            "more, or measure a finished job's model with `p2pfl evaluate`"
+            "more, or measure a finished job's model with `p2pfl evaluate`",
+            settings=("training.rounds",),
+            brief="must be at least 1",
         )
     draft = finished_draft(draft, request, given, request.continues, kept)
     # The fields of `BaseCharter`, such as name and members, describe the consortium, so the job's terms leave them out.
@@ -399,15 +401,18 @@ def _drafted_table(
     usable = values["columns"]
     if unknown := sorted(set(wanted or ()) - usable.keys()):
         raise InvalidConfig(
-            f"{path}: has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}; {WRITE_COLUMN}"
-        )
+            f"has no usable column {unknown[0]!r} beside the target; it has {', '.join(usable)}; {WRITE_COLUMN}",
+            settings=("columns",),
+        ).at(path)
     # Ids predict nothing, and as the values of a category they would be in the terms, which all invited members see.
     person = request.dataset.person_column()
     spellings = matched_names(list(usable), [person] if person else None)  # The reader takes "ID" for "id".
     ids = {person, *(name for name, spelling in zip(usable, spellings, strict=True) if spelling == person)}
     unused = ids if wanted is None else usable.keys() - set(wanted)
     if not usable.keys() - unused:
-        raise InvalidConfig(f"{path}: has no usable column beside the target and the ids of persons; add one")
+        raise InvalidConfig(
+            "has no usable column beside the target and the ids of persons; add one", settings=("columns",)
+        ).at(path)
     values["columns"] = {name: tolerant(terms) for name, terms in usable.items() if name not in unused}
     return values, tuple(note for note in drafted.review if note.column not in unused)
 
@@ -434,7 +439,9 @@ def _tell_review(request: Request, review: tuple[Note, ...], drafted: Values, fi
 def _path_of(request: Request) -> Path:
     path = request.dataset.data.get("path")
     if not isinstance(path, str):
-        raise InvalidConfig(f"the dataset {request.dataset.name} names no table; give it a path in peer.toml")
+        raise InvalidConfig(
+            f"the dataset {request.dataset.name} names no table; give it a path in peer.toml", settings=("dataset",)
+        )
     return Path(path)
 
 

@@ -58,7 +58,9 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
 def _keep_columns(table: dict[str, Any], wanted: tuple[str, ...]) -> None:
     """Remove all other inputs from a table's terms."""
     if unknown := sorted(set(wanted) - table["columns"].keys()):
-        raise InvalidConfig(f"the earlier job has no input {unknown[0]!r}; propose it without --like")
+        raise InvalidConfig(
+            f"the earlier job has no input {unknown[0]!r}; propose it without --like", settings=("columns",)
+        )
     table["columns"] = {name: terms for name, terms in table["columns"].items() if name in wanted}
 
 

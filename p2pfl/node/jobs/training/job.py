@@ -20,7 +20,7 @@ from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.charter import Charter
 from p2pfl.core.code_text import is_read_as_utf8
 from p2pfl.core.config import DatasetLimits
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import HOW_MANY, InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.imports import without_collection
 from p2pfl.core.ledger import RESERVED_FILE, SERIES_FILE, TERMS_FILE
@@ -31,7 +31,7 @@ from p2pfl.core.upkeep_config import NoticesConfig
 from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.results import AGREED
-from p2pfl.gossip.round.rules import min_masked
+from p2pfl.gossip.round.rules import MIN_MASKED, min_masked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.charter import averages
@@ -227,9 +227,9 @@ class Training(Kind[Charter]):
             raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")
         for count in range(job.min_members, len(charter.members)):
             if faults := topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
-                raise InvalidConfig(f"with {count} members, which min_members allows: {faults[0]}")
+                raise _too_few_or_many(job, f"with {count} members, which min_members allows: {faults[0]}")
         if faults := terms_faults(job.files / RESERVED_FILE, charter, may_run_code=True):
-            raise InvalidConfig(faults[0])
+            raise _too_few_or_many(job, faults[0]) if topology_faults(charter) else InvalidConfig(faults[0])
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
         warnings = _terms_warnings(job, may_run_code=True)
@@ -436,11 +436,24 @@ def _carry_over(job: OwnJob[Charter], home: Home, signer: Signer | None, *, with
         personal_layers.carry_layers(job, home_of(origin.job), signer)
 
 
+def _too_few_or_many(job: Job[Charter], fault: str) -> InvalidConfig:
+    """Return the error for a fault of the topology. A form has no field for the masks, so its text names none."""
+    brief = ""
+    if job.charter.averaging.masks == "on" and job.min_members < MIN_MASKED:
+        problem = f"with {job.min_members} members, each would learn the others' updates from the average"
+        brief = f"{problem}; it needs {MIN_MASKED - job.min_members} more"
+    return InvalidConfig(fault, settings=HOW_MANY, brief=brief)
+
+
 def _verify_series(job: Job[Charter]) -> None:
     """Refuse a series whose sums could differ by one member."""
     charter = job.charter
     if charter.series is not None and job.min_members < len(charter.members):
-        raise InvalidConfig("all jobs of a series have the same members; remove min_members")
+        raise InvalidConfig(
+            "all jobs of a series have the same members; remove min_members",
+            settings=("min_members",),
+            brief="all jobs of a series have the same members; leave it empty",
+        )
     if charter.sums_need_all and (charter.averaging.is_graph or has_several_groups(charter)):
         raise InvalidConfig(
             f"a series without DP, or above epsilon {SAFE_EPSILON:g} in total, needs all members in one sum; propose "
@@ -733,7 +746,8 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> _DataReport:
             notes += [note.after(test_path.name) for note in encode_rows(test_path, table, options).notes]
         verify_settled(training_path, notes, options)
     except InvalidConfig as error:
-        raise InvalidConfig(f"the dataset {dataset.name} does not fit the job: {error}") from error
+        error.settings += ("dataset",)
+        raise error.at(f"the dataset {dataset.name} does not fit the job") from error
     warnings = [str(note) for note in notes if note.is_warning]
     if not rows:
         warnings.append(f"no row has a usable {table.target.column}, so this member adds nothing to the model")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.contribution_terms import ContributionTerms, cost_of_rounds, hundredths
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import HOW_MANY, InvalidConfig
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tracefile import MAX_BYTES, TraceReader
@@ -62,17 +62,22 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     fewest = colluders + 2  # Colluders can subtract their own parts of a sum, so two other members must remain in it.
     if len(names) > MAX_MEMBERS:
         raise InvalidConfig(
-            f"contributions allow at most {MAX_MEMBERS} members; invite fewer, or propose it without contributions"
+            f"contributions allow at most {MAX_MEMBERS} members; invite fewer, or propose it without contributions",
+            settings=("members",),
         )
     if job.min_members < fewest:
         raise InvalidConfig(
-            f"contributions need {fewest} to {MAX_MEMBERS} members; with fewer, each learns the others' sums"
+            f"contributions need {fewest} to {MAX_MEMBERS} members; with fewer, each learns the others' sums",
+            settings=HOW_MANY,
         )
     if job.continues is not None:
         raise InvalidConfig("contributions do not apply with --continue: all members would begin with a good model")
     _verify_size(charter, terms)
     if terms.min_rows < (floor := job.dataset.limits.min_rows):
-        raise InvalidConfig(f"the dataset {job.dataset.name} needs contributions.min_rows = {floor}; propose it so")
+        raise InvalidConfig(
+            f"the dataset {job.dataset.name} needs contributions.min_rows = {floor}; propose it so",
+            settings=("dataset",),
+        )
     if strangers := terms.fees.keys() - {*names}:
         raise InvalidConfig(f"contributions.fees: {min(strangers)} is not invited; the invited are {', '.join(names)}")
     _verify_fees_cover_costs(job, terms)
@@ -92,7 +97,8 @@ def _verify_size(charter: Charter, terms: ContributionTerms) -> None:
     tests = pairs * len(charter.names()) * (terms.min_rows - 1)
     if width > MAX_WIDTH or tests > MAX_TESTS:
         raise InvalidConfig(
-            f"the model has {width} inputs and classes, too many for contributions; name fewer --columns"
+            f"the model has {width} inputs and classes, too many for contributions; name fewer --columns",
+            settings=("columns",),
         )
 
 
@@ -107,7 +113,8 @@ def _verify_fees_cover_costs(job: OwnJob[Charter], terms: ContributionTerms) -> 
     if min(worst_totals[job.min_members - 1 :]) < 0:
         raise InvalidConfig(
             f"the fees may not cover the costs of {largest_cost / 100:,.2f} for each member; "
-            "raise the fees, or lower the price"
+            "raise the fees, or lower the price",
+            settings=("contributions.fee",),
         )
 
 
