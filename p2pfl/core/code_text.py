@@ -14,6 +14,8 @@ COMPARE_STEPS = 4_000_000
 """A comparison can take cubic time. Beyond this limit, lines count as changed, so more is shown and never less."""
 _BLANK = re.compile("[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]")
 """Python calls these printable, and allows them in names, but they have no glyph."""
+_CODING = re.compile(rb"(?:[ \t\f]*(?:#.*)?\r?\n)??[ \t\f]*#.*?coding[:=][ \t]*([-\w.]+)")
+_UTF8_NAME = re.compile(rb"utf8|utf[-_]8([-_].*)?|(us[-_])?ascii", re.IGNORECASE)
 _RIGHT_TO_LEFT = ("R", "AL", "AN")
 
 
@@ -21,6 +23,9 @@ def is_read_as_utf8(code: bytes) -> bool:
     """Return whether Python reads a file as UTF-8. Under `# coding: utf-7`, a comment can hide a line of code."""
     # Python ends a line at a lone CR. `tokenize` would miss a coding after it, and a terminal hides the code before it.
     if re.search(rb"\r(?!\n)", code):
+        return False
+    # `tokenize` decodes by any coding that a file names, which for punycode can take hours.
+    if (named := _CODING.match(code.removeprefix(codecs.BOM_UTF8))) and not _UTF8_NAME.fullmatch(named[1]):
         return False
     with suppress(SyntaxError, ValueError):
         coding, _ = tokenize.detect_encoding(io.BytesIO(code).readline)

@@ -18,6 +18,7 @@ from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.core.script_pack import SCRIPT_FILE
 from p2pfl.core.terms.series import parameters_text
 from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.gossip.consortium.results import agreeing_members
 from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.approval_check import ledger_warnings
@@ -61,6 +62,7 @@ class Details:
         graph: who gossips with whom; None if the job has no graph.
         proposed: the proposal's files that people can read, by name.
         code: the lines of the proposer's code, by the file's name; None for a file that is too long.
+        awaits_files: whether a file of the proposal is still to come, so that the page may lack some of its code.
         carried: the script that the job carries, if any.
         helps_to_score: whether the job has trained a vertical model, and this member's peer still answers the label
             holder, which scores people with that model.
@@ -87,6 +89,7 @@ class Details:
     graph: Graph | None = None
     proposed: dict[str, Path] = field(default_factory=dict)
     code: dict[str, list[str] | None] = field(default_factory=dict)
+    awaits_files: bool = False
     carried: ScriptCard | None = None
     helps_to_score: bool = False
     outcome: outcomes.Outcome | None = None
@@ -114,7 +117,8 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     seen = len(entries.entries)  # First, so that it counts nothing that the page lacks.
     view = job.view()
     dataset = approved_dataset(visit, job)
-    details = Details()
+    # Before the code is read, since a file can arrive while the page is made.
+    details = Details(awaits_files=bool(JobFolder.of(file.home, job.id).missing(proposal_of(entries))))
     try:
         _read_details(details, visit, job, dataset)
     except P2pflError as error:
@@ -137,7 +141,7 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
         "participation": job.participation(),
     }
     # An update would take an error away, or change what a person is about to sign.
-    has_form = view.waits_for_you and details.verdict is not None and file.me not in view.receiving(file.me)
+    has_form = view.waits_for_you and details.verdict is not None and not details.awaits_files
     can_change = _can_change(visit, view) or any(row.state.is_open for row in series)
     is_live = status == 200 and not has_form and (can_change or _is_comparing(details.outcome))
     return visit.show("job", status, is_live=is_live, has_form=has_form, **(vars(details) | values | more))

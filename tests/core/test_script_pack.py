@@ -83,6 +83,19 @@ def test_no_python_file_can_disguise_its_code(code, name, main):
         parse_pack(packed({name: code}, main=main), "pack")
 
 
+@pytest.mark.parametrize("start", [b"", b"\r\n", b"#!/bin/sh\n"])
+def test_no_file_is_decoded_by_a_coding_of_its_choice(start):
+    with pytest.raises(InvalidConfig, match="other code than people see"):
+        parse_pack(packed({"a.py": start + b"# coding: hex"}), "pack")
+
+
+@pytest.mark.parametrize(
+    "code", ["\ufeff# -*- coding: UTF-8 -*-\r\n# 模型", "#!/bin/sh\n#encoding=utf8", "x = 1\n# encoding: one-hot"]
+)
+def test_usual_first_lines_pass(code):
+    assert parse_pack(packed({"a.py": code.encode()}), "pack")
+
+
 @pytest.mark.parametrize("main", ["/bin/sh", "pip", "nets/a.py"])
 def test_only_a_packed_file_can_be_started(main):
     with pytest.raises(InvalidConfig, match="no file to start"):
