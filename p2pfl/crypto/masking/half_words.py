@@ -122,10 +122,11 @@ class HalfWords:
     def ranges_after(self, average: Floats, base: Floats, total_weight: int, contributors: int) -> Ranges:
         """Return the ranges for changes from `average`, which has replaced `base`. All machines get the same bits."""
         peaks = np.zeros(len(self.matrices))
-        blocks = [block for block in self._blocks(0, self.words) if block.matrix is not None]
+        blocks = list(self._blocks(0, self.words))
         of_blocks = _of_each(lambda block: float(magnitude(_summed_values(block, average, base))), blocks)
         for block, peak in zip(blocks, of_blocks, strict=True):
-            peaks[block.matrix] = max(peaks[block.matrix], peak)
+            if block.matrix is not None:
+                peaks[block.matrix] = max(peaks[block.matrix], peak)
         # Without the upper limit, a liar could widen a range in each round, and send more than whole models allow.
         limits = np.clip(ROOM * total_weight / WEIGHT_ONE * peaks, FLOOR * self.clip, self.clip)
         return Ranges(total_weight // contributors, tuple(limits.tolist()))
