@@ -71,7 +71,7 @@ def evaluation(banks, tmp_path):
 
 
 def total_at(bank):
-    return f"have epsilon {rounded_up(epsilon_spent_on(bank.file, 'loans'))}; "
+    return f"have spent epsilon {rounded_up(epsilon_spent_on(bank.file, 'loans'))} in all; "
 
 
 def test_each_refusal_leads_to_an_evaluation_that_is_charged(banks, training, tmp_path):
@@ -229,7 +229,7 @@ def test_the_page_shows_the_total_before_an_approval(banks, training):
     job = banks["bank-a"].propose(continues=training)
     banks.carry()
     page = Browser(banks.folders["bank-b"]).enter().ask(f"en/jobs/{job.id}").text
-    assert re.search(r"on loans have \S+ 4\.\d+. \d+% of the budget is left", page)
+    assert re.search(r"loans will have spent epsilon 4\.\d+ in all; \d+% of the budget is left", page)
 
 
 def test_a_provenance_record_has_the_total_of_its_chain(banks, training, tmp_path, p2pfl):
