@@ -14,14 +14,17 @@ import torch
 
 from p2pfl import save_model
 from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.core.script_pack import ScriptPack
 from p2pfl.node.disk import home
 from p2pfl.node.disk.tracefile import TRACE_FILE
+from p2pfl.node.disk.trial_script import store_script
 from tests.combinations.problem import START, frame_of, make_imputer, make_model
 from tests.living import Living, make_consortium
 from tests.script.inputs.sites import list_for
 
 PROPOSER, CARELESS, UNLUCKY = "site-0", "site-1", "site-2"
 """Only the second saves in the row's way, so that each row also has correct scripts. The third has the row's event."""
+SCRIPT = Path(__file__).with_name("train.py")
 _parsed = lru_cache(4096)(json.loads)
 
 
@@ -56,6 +59,12 @@ def consortium_for(row, folder):
         if "fit" in row:
             (folder / "inputs.json").write_bytes(list_for(make_imputer(), frame_of(0)).content())
         options = [f"--set={setting}" for setting in row.settings]
+        if "sent" in row:
+            (folder / "trial").mkdir()
+            store_script(
+                folder / "trial", SCRIPT.parent, lambda: ScriptPack("train.py", {"train.py": SCRIPT.read_bytes()})
+            )
+            options += ["--script-from=trial", "--yes"]
         yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={row.rounds}", *options]
 
 
@@ -194,7 +203,7 @@ class Job(Living):
 
     def _run_scripts(self, *names):
         for name in names:
-            command = ("run", Path(__file__).with_name("train.py"), "--config", ".")
+            command = ("run", *(() if "sent" in self.row else (SCRIPT,)), "--config", ".")
             arguments = (name.removeprefix("site-"), self.row.values["loop"], self.saving(name), str(self.row.rounds))
             arguments += (self.row.values["optimizer"],)
             self._scripts[name] = self._spawn(name, f"{name}-script.log", *command, "--", *arguments)

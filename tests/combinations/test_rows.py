@@ -38,7 +38,7 @@ MAIN = [
         "group spectral 16bit patience reboot",
         "ring spectral adam reboot",
         "ring spectral weighted patience parts by-number own-statistics missed",
-        "group fedavgm dp-sgd restart",
+        "group fedavgm dp-sgd sent restart",
         "ring diffusion dp-sgd",
         "group personal weighted dp-sgd reboot",
     )

@@ -49,6 +49,7 @@ VALUES = {
     },
     "size": {"small": value(), "large": value("base_by_hash=true")},  # also with a state in `keep` that gets a file
     "inputs": {"arrays": value(), "fit": value("inputs=inputs.json")},  # It sums nothing, so it also suits DP.
+    "script": {"installed": value(), "sent": value()},
     # The rest is not in a proposal. `train.py` has the loops and the ways to save, and `job.py` has the events.
     "loop": {"step": value(), "epochs": value(), "no-step": value(), "while": value(), "parts": value()},
     "saving": {"careful": value(), "unguarded": value(), "by-number": value()},
