@@ -97,8 +97,18 @@ class _BoundedMatcher(SequenceMatcher[str]):
         return Match(alo, blo, 0) if self.steps > COMPARE_STEPS else super().find_longest_match(alo, ahi, blo, bhi)
 
 
+def _with_roles(lines: list[str]) -> list[str]:
+    """Prefix each line with the kind of string that it begins in. Moved quotes can turn unchanged text into code."""
+    roles = [0] * (len(lines) + 1)
+    with suppress(tokenize.TokenError, SyntaxError, ValueError):  # Python runs nothing of such a file.
+        for token in tokenize.generate_tokens(io.StringIO("\n".join(lines)).readline):
+            first, last = token.start[0], token.end[0]
+            roles[first:last] = [token.type] * (last - first)
+    return [f"{role} {line}" for role, line in zip(roles, lines, strict=False)]
+
+
 def _differences(old: list[str], new: list[str], matcher: _BoundedMatcher) -> list[Line]:
-    matcher.set_seqs(old, new)
+    matcher.set_seqs(_with_roles(old), _with_roles(new))
     lines: list[Line] = []
     for kind, old_start, old_end, new_start, new_end in matcher.get_opcodes():
         if kind != "equal":

@@ -199,8 +199,8 @@ class OwnStatistics:
             self.is_wanted = self._link.uses_own_statistics(choice=prefers_own(gain, has_them=had_them))
         if self.is_wanted != had_them and gain is not None and self._prints:
             which = "this site's own" if self.is_wanted else "the averaged"
-            own, plain = figure_text(gain.after), figure_text(gain.before)
-            sys.stderr.write(CHOSEN.format(which=which, metric=printable(gain.metric), own=own, plain=plain))
+            after, before = figure_text(gain.after), figure_text(gain.before)
+            sys.stderr.write(CHOSEN.format(which=which, metric=printable(gain.metric), own=after, plain=before))
         return self.is_wanted != had_them
 
     def _take_turn(self, rounds: int) -> bool:

@@ -165,6 +165,12 @@ def test_only_what_differs_is_shown():
     ]
 
 
+@pytest.mark.parametrize("now", [b'""""""\n{run()}\n""""""\n', b'f"""\n{run()}\n"""\n'])
+def test_text_that_has_become_code_is_shown(now):
+    [file] = shown_files({"a.py": now}, {"a.py": b'"""\n{run()}\n"""\n'})
+    assert Line("+", 2, "{run()}") in file.lines
+
+
 def test_a_comparison_that_takes_too_long_shows_all_lines(monkeypatch):
     monkeypatch.setattr(code_text, "COMPARE_STEPS", 1)
     [file] = shown_files({"a.py": b"one\n2\n"}, {"a.py": b"one\ntwo\n"})

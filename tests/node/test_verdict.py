@@ -48,6 +48,7 @@ HARMLESS = {
     "task.table.columns": "kind low high outside mean deviation values other missing notation missing_codes currency",
     # Only a person approves a script, and reads them. `test_series.py` has the WEAKER line of a series.
     "": "parameters series.number series.size",
+    "script": "sha256",  # The verdict's reason names it.
     # A member sends the same, however long it waits or whatever it pays.
     # `test_lost_protections.py` has what `training = 0` turns off.
     "deadlines": "start round heartbeat silence absent training",

@@ -81,7 +81,7 @@ def prepare_start(pack: ScriptPack, folder: Path) -> None:
     for parent in () if differing else known:
         for path in (folder / parent).iterdir():
             name = str(path.relative_to(folder))
-            if path.name == "__pycache__":  # Python would run these without reading their sources.
+            if path.name == "__pycache__" and path.is_dir():  # Python would run these without reading their sources.
                 shutil.rmtree(path)
             elif name not in pack.files and _is_module(path, is_known=name in known):
                 differing.append(name)
