@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from importlib.metadata import distributions
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
@@ -44,12 +45,28 @@ def _collect(trial: Path, script: Script, arguments: tuple[str, ...], began: flo
     imports = [each for content in files.values() for each in _imports_in(content)]
     named = {module for module, _ in imports}
     named -= {"__main__", "__mp_main__"}
+    apart: dict[str, str] = {}
     # Libraries generate modules in caches and temporary folders, which no import statement of the script names.
     for module, path in sorted(paths.items()):
-        if module.partition(".")[0] in named:
+        package = module.partition(".")[0]
+        if package not in named or package in apart:
+            continue
+        if not path.is_relative_to(folder) and (version := _installed_version(module, path)) is not None:
+            apart[package] = version
+        else:
             _verify_found_elsewhere(module, path, folder)
-    packages = _packages(imports, installed)
+    packages = _packages(imports, installed | apart)
     return ScriptPack(next(iter(files)), files, not isinstance(script, Path), packages, arguments)
+
+
+def _installed_version(module: str, path: Path) -> str | None:
+    """Return the version of the package that has put a module outside site-packages, as `pip --target` does."""
+    for root in path.parents[module.count(".") :][:2]:  # The second is that of an `__init__.py`.
+        for each in distributions(path=[str(root)]):
+            # An editable installation has no RECORD of its sources.
+            if f"\n{path.relative_to(root).as_posix()}," in f"\n{each.read_text('RECORD')}":
+                return each.version
+    return None
 
 
 def _verify_found_elsewhere(module: str, path: Path, folder: Path) -> None:
