@@ -220,7 +220,8 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     if own_job.charter.shared_metrics:
         _add_shared_metrics(outcome, own_job.charter, model.parent)
     elif own_job.charter.is_script:
-        outcome.notes.append("Your script has measured these numbers, on rows that it chose. Only you see them.")
+        if outcome.figures or outcome.plots or outcome.tables:
+            outcome.notes.append("Your script has measured these numbers, on rows that it chose. Only you see them.")
     else:
         outcome.notes.append(
             "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
