@@ -386,9 +386,10 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.script.launch.job_run import remaining, run_job
     from p2pfl.script.launch.series_run import run_series
     from p2pfl.script.links.job_choice import parameters_of
-    from p2pfl.script.role import ALONE, JOB, OUTPUT
+    from p2pfl.script.role import ALONE, JOB, OUTPUT, own_output
 
-    output = Path(environment.get(OUTPUT, Path.cwd()))
+    environment = {OUTPUT: str(own_output() or Path.cwd())} | environment
+    output = Path(environment[OUTPUT])
     job = LastingConsortium(config).job(environment[JOB]) if environment[JOB] else None
     start = start_of(job, script, arguments)
     if job is not None and ALONE not in environment:

@@ -12,7 +12,7 @@ from p2pfl.script.workers import is_repeating
 TRIAL = "P2PFL_TRIAL"
 """The environment variable with a copy's `Role`, as JSON."""
 OUTPUT = "P2PFL_OUTPUT"
-"""The environment variable with the folder for a copy's own files."""
+"""The environment variable with `federation.output`, for a script that needs it before `join`."""
 ALONE = "P2PFL_ALONE"
 """The environment variable with the folder of `p2pfl run --alone`, in which a script has an output but no role."""
 SERIES_OUTPUT = "P2PFL_SERIES_OUTPUT"

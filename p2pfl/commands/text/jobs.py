@@ -39,7 +39,6 @@ from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.own_statistics import export_option
 from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
-from p2pfl.node.jobs.carried_script import script_terms
 from p2pfl.node.jobs.forwarders import forwarder_facts
 from p2pfl.node.jobs.kind import Fact, Family, OwnJob, family_of, judgment_of
 from p2pfl.node.jobs.training.forwarded_traffic import forwarded_traffic
@@ -72,12 +71,11 @@ def command_lines(job: JobHandle, command: str, dataset: str | None = None) -> l
     """Return how a job's script starts: with this command of `p2pfl run --follow`, or by hand if that is empty."""
     if not command:
         charter = job.terms(dataset).charter
-        start = f"once it is approved, run: {run_command(job.consortium.file.home.path, job.id)}"
-        if script_terms(charter) is not None:
-            return [f"{start} --job {job.id[:SHORT]} -- YOUR-ARGUMENTS"]
-        if isinstance(charter, SurveyCharter):
-            return [f"{start} --job {job.id[:SHORT]}"]
-        return [start] if isinstance(charter, Charter) and charter.is_script else []
+        is_survey = isinstance(charter, SurveyCharter)
+        if not (is_survey or (isinstance(charter, Charter) and charter.is_script)):
+            return []
+        start = run_command(job.consortium.file.home.path, job.id[:SHORT], names_job=is_survey)
+        return [f"once it is approved, run: {start}"]
     lines = [f"your approval starts: {command}"]
     if not is_followed(job.consortium.file.home, dataset or job.dataset()):
         lines.append("p2pfl run --follow is not up now, so the job will wait for it")

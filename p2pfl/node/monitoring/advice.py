@@ -60,17 +60,19 @@ def protection_step(folder: str) -> str:
     )
 
 
-def run_command(folder: Path | str, job: str) -> str:
-    """Return how the command begins that starts a job's script. It names none if the job carries its own."""
+def run_command(folder: Path | str, job: str, *, names_job: bool = True) -> str:
+    """Return the command that starts a job's script. For a carried one, it always names the job, and no script."""
     member = Path(folder) if Path(folder).is_dir() else Path(folder).parent
-    is_carried = any(member.glob(f"{JOBS_FOLDER}/{job}*/files/{SCRIPT_FILE}"))
-    return f"p2pfl run{'' if is_carried else ' SCRIPT'} --config {quoted(folder)}"
+    if any(member.glob(f"{JOBS_FOLDER}/{job}*/files/{SCRIPT_FILE}")):
+        # Without the member's arguments, the script would read the proposer's default paths.
+        return f"p2pfl run --config {quoted(folder)} --job {job} -- YOUR-ARGUMENTS"
+    return f"p2pfl run SCRIPT --config {quoted(folder)}{f' --job {job}' if names_job else ''}"
 
 
 def script_step(folder: str, job: str | None = None) -> str:
     """Return how to start the script that a job waits for, or else the charter's own training."""
     if job is not None:
-        return f"{run_command(folder, job)} --job {job}"
+        return run_command(folder, job)
     return f"start the script that calls p2pfl.join({folder!r}, model)"
 
 

@@ -151,11 +151,12 @@ def run_job(
     values = f": {parameters_text(charter.parameters)}" if charter.parameters else ""
     tell(f"job {job.id[:8]}{place}{values}; its output folder is {os.path.relpath(output)}")
     words, environment = filled(arguments, charter.parameters or {}, output, code)
-    environment |= of_code | {FOLDER: str(config.absolute()), JOB: job.id, SERIES_OUTPUT: str(output)}
+    environment |= of_code | {FOLDER: str(config.absolute()), JOB: job.id}
+    environment |= {OUTPUT: str(output), SERIES_OUTPUT: str(output)}
     folder = JobFolder.of(job.consortium.file.home, job.id).path
     with launching(folder):
         if script is None:
-            ended = _run_command(words, environment | {OUTPUT: str(output)}, must_stop)
+            ended = _run_command(words, environment, must_stop)
         else:
             environment |= seed_variable(job.consortium, job.id)
             ended = _run_script(command_for(script, words), environment, must_stop)

@@ -21,12 +21,14 @@ from p2pfl.node.consortium.followed_commands import following
 from p2pfl.node.consortium.peer_state import PeerState
 from p2pfl.node.disk.inputs_file import write_trial_lists
 from p2pfl.node.disk.trial_script import script_of_trial, store_script
+from p2pfl.node.monitoring.advice import script_step
 from p2pfl.script.launch import follow, job_run
 from p2pfl.script.role import CODE
 from p2pfl.script.runner import JOB_SCRIPT, _verify_exists, command_for
 from p2pfl.script.trial.imported import IMPORTED_FILE
 from p2pfl.trial.code import store_code
 from p2pfl.web import mere_proposer
+from p2pfl.web.outcomes import of_training
 from p2pfl.web.visit import NotAllowed
 from tests.core.test_script_pack import packed
 from tests.node.consortium.sharing import finish, trial_in
@@ -148,6 +150,22 @@ def test_the_approved_script_gets_only_the_members_arguments(banks, trial, p2pfl
     assert (code / "train.py").read_bytes() == FILES["train.py"]
 
 
+def test_the_output_variable_that_a_trial_advises_is_set_at_a_member(banks, trial, p2pfl, started, monkeypatch):
+    job = propose(banks, like=trial, send_script=True).approve(tell=print)
+    p2pfl("run", "--config", banks.folders["bank-b"])
+    assert started.call_args.args[2]["P2PFL_OUTPUT"] == str(Path.cwd())
+    monkeypatch.setattr(job_run, "call", call := Mock(return_value=1))
+    job_run.run_job(banks.folders["bank-b"], job, JOB_SCRIPT, [], print)
+    assert call.call_args.args[1]["P2PFL_OUTPUT"] == str(job_run.output_path(job))
+
+
+def test_each_hint_to_start_a_carried_script_asks_for_the_members_arguments(banks, trial, p2pfl):
+    job, folder = propose(banks, like=trial, send_script=True), banks.folders["bank-b"]
+    step = script_step(str(folder), job.id[:8])
+    assert step.endswith(f"--job {job.id[:8]} -- YOUR-ARGUMENTS")
+    assert step in p2pfl("approve", folder, job.id, "--yes")
+
+
 def test_a_changed_pack_stops_the_first_start(banks, trial, p2pfl, started):
     path = propose(banks, like=trial, send_script=True).approve(tell=print).terms().files / SCRIPT_FILE
     path.write_bytes(path.read_bytes().replace(b"print", b"Print"))
@@ -249,6 +267,11 @@ def test_the_page_shows_the_script_as_text_and_then_its_correction(banks, trial,
     assert zipfile.ZipFile(io.BytesIO(archive)).read("net.py") == FILES["net.py"]
 
 
+def test_the_page_speaks_of_no_numbers_if_the_script_has_measured_none(banks, trial):
+    job = finish(banks, propose(banks, like=trial))
+    assert not any("these numbers" in note for note in of_training(job, job.finished()).notes)
+
+
 def test_a_mere_proposer_cannot_propose_a_script(banks, trial, monkeypatch):
     monkeypatch.setattr(mere_proposer, "judgment_of", lambda _: Judgment(Verdict.TOTALS, ""))
     with pytest.raises(NotAllowed, match="carries a script"):
@@ -277,6 +300,16 @@ def test_a_module_that_members_would_not_find_is_named(tmp_path, monkeypatch, fo
     monkeypatch.syspath_prepend(tmp_path / folder)
     with pytest.raises(InvalidConfig, match=f"the local module own_tools is .*{where}"):
         collected(tmp_path, {"own/train.py": "import own_tools", f"{folder}/own_tools.py": ""})
+
+
+def test_a_package_that_pip_put_outside_site_packages_is_named_and_not_sent(tmp_path):
+    (record := tmp_path / "site/tools-2.0.dist-info").mkdir(parents=True)
+    (record / "METADATA").write_text("Name: tools\nVersion: 2.0\n")
+    (record / "RECORD").write_text("tools.py,,\n")
+    pack = collected(tmp_path, {"own/train.py": "import tools", "site/tools.py": ""})
+    assert (list(pack.files), pack.packages) == (["train.py"], (Package(module="tools", version="2.0"),))
+    with pytest.raises(InvalidConfig, match="the local module ools is"):
+        collected(tmp_path, {"own/train.py": "import ools", "site/ools.py": ""})
 
 
 def test_a_file_that_was_edited_during_the_trial_is_not_sent(tmp_path):
