@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from p2pfl.node.jobs.training.script import channel
 from p2pfl.node.jobs.training.script.messages import Refusal
 from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.script.links import opening, peer_link
+from p2pfl.script.links.remote import wire
 from p2pfl.script.links.stored_keep import stored_keep
 from p2pfl.script.torch_weights import TorchWeights
 from tests.models.joining import InThread, banks
@@ -147,6 +149,15 @@ def test_a_script_that_only_loses_its_connection_keeps_its_newer_states(member):
     with pytest.raises(Done):
         member.script()
     assert (member.trained, member.stored) == ([0, 1, 2], ["0", "0", "012"])
+
+
+@pytest.mark.parametrize("member", ["over ssh"], indirect=True)
+def test_on_a_thin_link_the_weights_wait_for_keep(member, monkeypatch):
+    monkeypatch.setattr(wire, "time", Mock(monotonic=lambda: -1e9))  # Each message has begun long ago.
+    member.before_last_byte[1] = Mock(side_effect=[ConnectionError, None])
+    with pytest.raises(Done):
+        member.script()
+    assert (member.trained, member.stored, member.notes) == ([0, 1, 2], ["0", "01", "012"], [])
 
 
 def test_a_refused_script_learns_why_although_it_is_still_sending(member):

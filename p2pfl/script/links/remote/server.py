@@ -48,6 +48,8 @@ from p2pfl.script.warning import record
 
 LOCK_SECONDS = SILENCE_SECONDS + 15
 """How long to wait for `script.lock`: the server of a lost connection holds it until it misses the heartbeats."""
+_LEAD = 0.25
+"""The share of `deadlines.round` by which the weights may reach the peer before the end of `keep`. A guess."""
 _POLL_SECONDS = 0.2
 _LAST_REPLY_SECONDS = 1.0
 
@@ -173,6 +175,7 @@ class _Server:
         except (KeyError, TypeError, ValueError) as error:
             raise invalid("an answer that does not fit the peer's request") from error
         if isinstance(answer, TrainAnswer) and call["following"]:
+            _await_most_of_keep(call, _LEAD * link.terms().charter.deadlines.round)
             answer.kept = call["following"]
         if isinstance(answer, Hello):
             self._wire.shapes = allowed_shapes(link.terms(), answer)
@@ -232,6 +235,20 @@ def open_followed_job(folder: Path, dataset: str, asked: str | None) -> Abstract
             "from an earlier job, check both --dataset options, remove job= from it, and let --command wait for it"
         )
     return open_link(folder, asked)
+
+
+def _await_most_of_keep(call: Message, seconds: float) -> None:
+    """Return once the rest of `keep` needs at most so long, at the link's speed so far.
+
+    Members wait long for an update, but only briefly after its sum: for shared metrics, or to confirm the last model.
+    """
+    arrived = sum(raw.data.size for raw in call["tensors"].values())
+    left = sum(map(len, call["following"]))
+    for piece in map(memoryview, call["following"]):
+        arrived += len(piece)
+        left -= len(piece)
+        if (time.monotonic() - call["began"]) * left <= seconds * arrived:
+            return
 
 
 def _fingerprint(raw: RawTensor) -> object:

@@ -16,6 +16,7 @@ import queue
 import selectors
 import signal
 import threading
+import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -55,7 +56,8 @@ _NOISE_ADVICE = "stop the login banner or the shell's startup files, such as ~/.
 
 Message = dict[str, Any]
 """JSON values, and `tensors` and `kept` as in `p2pfl.node.jobs.training.script.channel`. A received one also has
-`following`, the parts of a kept state that is still arriving. To read one waits for it, and raises as `receive`."""
+`following`, the parts of a kept state that is still arriving. To read one waits for it, and raises as `receive`.
+`began` is the `time.monotonic` at its first byte."""
 Shapes = Mapping[str, Sequence[int] | None]
 """The shape of each tensor by name; None allows any."""
 
@@ -188,6 +190,7 @@ class Wire:
         self._received.put(self._read_message())
 
     def _read_message(self) -> Message:
+        began = time.monotonic()
         size = int.from_bytes(self._read(4).tobytes(), "big")
         if size > MAX_HEADER:
             raise invalid(f"a header of over {size_text(MAX_HEADER)}")
@@ -204,7 +207,7 @@ class Wire:
         self._verify_digest([text, *(tensor.data.data for tensor in tensors.values()), kept])
         following = [_Piece(min(PIECE_BYTES, left)) for left in range(header.following, 0, -PIECE_BYTES)]
         self._awaited.extend(following)
-        return header.values | {"tensors": tensors, "kept": kept, "following": following}
+        return header.values | {"tensors": tensors, "kept": kept, "following": following, "began": began}
 
     def _verify_digest(self, parts: Sequence[Any]) -> None:
         digest = _digest(parts)
