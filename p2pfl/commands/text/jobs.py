@@ -142,9 +142,9 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     if not_shown := len(file.ledger.proposals()) - len(views):
         lines.append(f"and {not_shown} earlier jobs; --all lists them")
     lines += [f"job {view.id[:SHORT]}: {transfer}" for view in views for transfer in view.transfers]
-    for view in views:
-        if view.state.is_open:
-            lines += [f"job {view.id[:SHORT]}: {line}" for line in _news_in_list(consortium, view)]
+    for each in views:
+        if each.state.is_open:
+            lines += [f"job {each.id[:SHORT]}: {line}" for line in _news_in_list(consortium, each)]
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _peer_warnings(consortium)
     if views and views[0].waits_for_you:  # such jobs are listed first
