@@ -40,7 +40,7 @@ def _collect(trial: Path, script: Script, arguments: tuple[str, ...], began: flo
     main = script.resolve() if isinstance(script, Path) else paths.get("__main__", Path())
     if not main.is_relative_to(folder):
         raise InvalidConfig(f"--send-script: -m {script} is not in the working folder; start the trial in its folder")
-    own = [main, *sorted({path for path in paths.values() if path.is_relative_to(folder) and path.is_file()})]
+    own = [main, *sorted({path for path in paths.values() if _is_own(path, folder) and path.is_file()})]
     files = {path.relative_to(folder).as_posix(): _as_it_ran(path, began) for path in own}
     imports = [each for content in files.values() for each in _imports_in(content)]
     named = {module for module, _ in imports}
@@ -51,12 +51,17 @@ def _collect(trial: Path, script: Script, arguments: tuple[str, ...], began: flo
         package = module.partition(".")[0]
         if package not in named or package in apart:
             continue
-        if not path.is_relative_to(folder) and (version := _installed_version(module, path)) is not None:
+        if not _is_own(path, folder) and (version := _installed_version(module, path)) is not None:
             apart[package] = version
         else:
             _verify_found_elsewhere(module, path, folder)
     packages = _packages(imports, installed | apart)
     return ScriptPack(next(iter(files)), files, not isinstance(script, Path), packages, arguments)
+
+
+def _is_own(path: Path, folder: Path) -> bool:
+    """Hidden folders belong to tools, as `.cache` does beside a script in the home folder."""
+    return path.is_relative_to(folder) and not path.relative_to(folder).as_posix().startswith(".")
 
 
 def _installed_version(module: str, path: Path) -> str | None:
@@ -74,6 +79,8 @@ def _verify_found_elsewhere(module: str, path: Path, folder: Path) -> None:
     package = module.partition(".")[0]
     if not path.is_relative_to(folder):
         where = f"outside the script's folder {folder}"
+    elif not _is_own(path, folder):
+        where = "in a hidden folder"
     elif path.relative_to(folder).parts[0].partition(".")[0] != package and is_installed(package):
         where = "and only PYTHONPATH or an editable installation finds it there"
     else:

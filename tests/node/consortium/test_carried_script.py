@@ -290,12 +290,15 @@ def collected(folder, files, began=None):
 
 
 def test_a_trial_stores_its_own_modules_and_the_packages_that_they_name(tmp_path):
-    pack = collected(tmp_path, {"own/train.py": "import a.x, net", "own/net.py": "if 1: import b", "generated.py": ""})
+    of_libraries = {"generated.py": "", "own/.cache/hubconf.py": ""}
+    pack = collected(tmp_path, {"own/train.py": "import a.x, net", "own/net.py": "if 1: import b"} | of_libraries)
     assert list(pack.files) == ["train.py", "net.py"]
     assert pack.packages == (Package(module="a", version="1"), Package(module="b", is_optional=True))
 
 
-@pytest.mark.parametrize(("folder", "where"), [(".", "outside the script's folder"), ("own/src", "only PYTHONPATH")])
+@pytest.mark.parametrize(
+    ("folder", "where"), [(".", "outside the script's folder"), ("own/src", "only PYTHONPATH"), ("own/.src", "hidden")]
+)
 def test_a_module_that_members_would_not_find_is_named(tmp_path, monkeypatch, folder, where):
     monkeypatch.syspath_prepend(tmp_path / folder)
     with pytest.raises(InvalidConfig, match=f"the local module own_tools is .*{where}"):
