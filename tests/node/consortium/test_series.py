@@ -253,9 +253,8 @@ def test_a_run_goes_on_after_divergence_and_stops_at_another_failure(banks, tria
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(job_run, "call", script)
     monkeypatch.setattr(result_file, "_export", lambda *_: "")
-    monkeypatch.setattr(
-        Consortium, "peer", SimpleNamespace(is_serving=True, received={}, transfers={}, upgrade_notes=lambda *_: [])
-    )
+    peer = SimpleNamespace(is_serving=True, received={}, transfers={}, ended_scripts={}, upgrade_notes=lambda *_: [])
+    monkeypatch.setattr(Consortium, "peer", peer)
     command = (banks.folders["bank-a"], jobs, "train", ["{param.lr}", "{job.output}"], print)
     with pytest.raises(RoundFailed, match="still waits"):
         series_run.run_series(*command)
