@@ -244,9 +244,10 @@ def _await_most_of_keep(call: Message, seconds: float) -> None:
     """
     arrived = sum(raw.data.size for raw in call["tensors"].values())
     left = sum(map(len, call["following"]))
-    for piece in map(memoryview, call["following"]):
-        arrived += len(piece)
-        left -= len(piece)
+    for piece in call["following"]:
+        size = len(memoryview(piece))  # This waits for it.
+        arrived += size
+        left -= size
         if (time.monotonic() - call["began"]) * left <= seconds * arrived:
             return
 
