@@ -15,6 +15,7 @@ COMMANDS = [
     *([name] for name in ("invite", "join", "sign", "change")),
     *([name] for name in ("serve", "propose", "jobs", "approve", "refuse", "withdraw", "start", "ledger", "verify")),
     ["code"],
+    ["tell"],
     ["run"],
     ["page"],
     ["clean"],

@@ -48,6 +48,7 @@ TERMS = [path for path in leaves(charter_values()) if path[0] not in ("signature
 
 OPTIONAL = {
     "hints",
+    "script",
     "privacy",
     "relays",
     "forwarding",

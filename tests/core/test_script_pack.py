@@ -1,6 +1,5 @@
 """The reader of a packed script, which comes from another organization, and how its text is shown."""
 
-import json
 from contextlib import suppress
 
 import pytest
@@ -11,17 +10,10 @@ from p2pfl.core import code_text
 from p2pfl.core.code_text import Line, ShownFile, shown_files, visible
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.script_pack import MAX_BYTES, MAX_FILES, MAX_LINES, Package, ScriptPack, parse_pack
+from tests.core.packs import packed
 
 FILES = {"train.py": b"\xef\xbb\xbfimport nets.small\r\n", "nets/small.py": "# 模型\n".encode(), "a b.yaml": b""}
 PACK = ScriptPack("train.py", FILES, packages=(Package(module="torch", version="2.9+cpu"),), arguments=("--lr", "1"))
-
-
-def packed(files, /, **changes):
-    """Pack files as a dishonest proposer would, without any check."""
-    files = {"train.py": b"", **files}
-    sizes = [[name, len(content)] for name, content in files.items()]
-    header = {"format": 1, "main": "train.py", "is_module": False, "files": sizes, "packages": [], "arguments": None}
-    return b"".join([json.dumps(header | changes).encode(), b"\n", *files.values()])
 
 
 def test_a_pack_keeps_every_byte():

@@ -30,7 +30,7 @@ from p2pfl.trial.code import store_code
 from p2pfl.web import mere_proposer
 from p2pfl.web.outcomes import of_training
 from p2pfl.web.visit import NotAllowed
-from tests.core.test_script_pack import packed
+from tests.core.packs import packed
 from tests.node.consortium.sharing import finish, trial_in
 from tests.web.browser import Browser
 
