@@ -43,6 +43,7 @@ NOT_SIMULATED: Mapping[str, str] = {
     "shared": "only scripts share statistics and metrics",
     "parameters": "only scripts have them",
     "hints": "only scripts have them",
+    "script": "a scenario runs a task, and no script",
     "series": "a scenario is one training",
     "training.algorithm_file": "it follows from the file that training.algorithm names",
     "training.monitor": "it needs a script's shared metrics",
