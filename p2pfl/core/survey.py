@@ -90,11 +90,13 @@ def _rank(value: Value) -> tuple[bool, Value]:
 
 
 def parse_lists(content: bytes, where: str) -> Lists:
-    """Undo `lists_content`. Raises `InvalidConfig` for any other content, and beyond a limit."""
+    """Undo `lists_content`, also behind a byte order mark. Raises `InvalidConfig` for other content, or too much."""
     if len(content) > MAX_BYTES:
         raise InvalidConfig(f"{where}: a survey's values may have {size_text(MAX_BYTES)}")
     try:
-        return _ValuesFile.model_validate_json(content).lists
+        return _ValuesFile.model_validate_json(content.decode("utf-8-sig")).lists
+    except UnicodeDecodeError:
+        raise InvalidConfig(f"{where}: is not UTF-8 text; save it as UTF-8, and not as UTF-16 or a code page") from None
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         fault = printable(f"{'.'.join(map(str, first['loc'])):.100}: {first['msg']:.200}")

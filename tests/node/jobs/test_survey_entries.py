@@ -14,6 +14,7 @@ from p2pfl.core.terms.shared import MAX_SHARED_NUMBERS
 from p2pfl.crypto.union_table import PIECE_BYTES, WIDTH, Unreadable, cells_for, filled
 from p2pfl.node.jobs.survey import entries
 from p2pfl.node.jobs.survey.entries import entries_in, lists_in, table_of
+from p2pfl.node.jobs.survey.files import read_lists
 
 SALT = bytes(32)
 TERMS = SurveyTerms(lists=("classes", "codes"), size=256)
@@ -114,3 +115,16 @@ def test_any_entry_gives_an_error_or_a_valid_file(beginning, rest):
 def test_another_file_is_refused_in_one_line(content):
     with pytest.raises(InvalidConfig, match=r"^values\.json: has no valid values of a survey \(.*\)$"):
         parse_lists(content, "values.json")
+
+
+def test_a_file_with_a_byte_order_mark_is_read(tmp_path):
+    path = tmp_path / "values.json"
+    path.write_text('{"format": 1, "lists": {"classes": ["猫", "dog"]}}', "utf-8-sig")
+    assert read_lists(path) == {"classes": ["猫", "dog"]}
+
+
+def test_the_error_for_a_file_in_utf_16_names_the_encoding(tmp_path):
+    path = tmp_path / "values.json"
+    path.write_text(lists_content({"classes": ["dog"]}).decode(), "utf-16")
+    with pytest.raises(InvalidConfig, match=r"values\.json: is not UTF-8 text; save it as UTF-8, and not as UTF-16"):
+        read_lists(path)
