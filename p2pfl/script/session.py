@@ -463,7 +463,6 @@ class Session:
 
     def _read_charter(self) -> None:
         self.terms = self._link.terms()
-        standing.only_warns = self.terms.only_warns
         verify_received(self.terms.charter.parameters, "p2pfl.join")
         self._tensors.follow(self.terms)
         self.evaluation.follow(self.terms.charter)
@@ -488,12 +487,10 @@ class Session:
             examples = partitioned_examples()
             warn_of_several_lengths()
         personal = self._tensors.reshaped_personal()
-        # Before 0.11.0, DP-SGD came with the promise that these hashes stay at the member.
-        hides_same = self.terms.only_warns and self.terms.charter.is_private_script
         return Hello(
             examples,
             self.evaluation.is_on,
-            {} if hides_same else self.digests,
+            self.digests,
             personal,
             script=script_name(),
             code=self._code,

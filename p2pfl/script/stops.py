@@ -30,14 +30,12 @@ class _Standing(threading.local):
     """Each thread has its own, because threads may train for different members.
 
     Attributes:
-        only_warns: see `Terms.only_warns`.
         hides_rows: whether the script has joined a real job with DP, whose other members would notice a stop.
         stopped_by: what has stopped it since it called `join`.
         job: the initial model's path in the job that it has joined last, which tells that job from others.
         is_joined: whether that `join` is still open.
     """
 
-    only_warns = False
     hides_rows = False
     stopped_by: Mistake | None = None
     job = ""
@@ -82,7 +80,7 @@ def allowed_kinds() -> set[str]:
 
 
 def stop(mistake: Mistake) -> None:
-    """Record a mistake, and stop the script. If its kind is allowed, or the job makes an exception, warn and return.
+    """Record a mistake, and stop the script. If its kind is allowed, or DP forbids a stop, warn and return.
 
     Raises:
         ScriptStopped: otherwise.
@@ -93,8 +91,6 @@ def stop(mistake: Mistake) -> None:
         warn_of_data(mistake)
     elif mistake.kind in allowed_kinds():
         warn(replace(mistake, outcome="allowed"))
-    elif standing.only_warns:
-        warn(mistake)
     else:
         standing.stopped_by = _failures[threading.get_ident(), standing.job if standing.is_joined else ""] = mistake
         record(replace(mistake, outcome="stopped"))
@@ -114,8 +110,6 @@ def fail_at_exit(mistake: Mistake, *, once: bool = False) -> None:
     """
     if mistake.kind in allowed_kinds():
         warn(replace(mistake, outcome="allowed"))
-    elif standing.only_warns:
-        warn(mistake)
     else:
         is_first = _failures.setdefault((threading.get_ident(), standing.job), mistake) is mistake
         tell = record if once and is_first else warn

@@ -18,6 +18,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerFinished
 from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
 from p2pfl.learning.tensors.raw_torch import raw_of
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 from p2pfl.node.jobs.training import run
 from p2pfl.node.jobs.training.member_data import member_weight
@@ -31,7 +32,7 @@ from p2pfl.script.links.peer_link import PeerLink
 from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.terms import read_terms
 from p2pfl.script.privacy.gradient_watch import GradientWatch
-from p2pfl.script.stops import ScriptStopped
+from p2pfl.script.stops import ScriptStopped, stop
 from tests.script.paying_peer import ROUNDS, STEPS, Paying, make_members, new_model, rows
 from tests.script.stand_in import Crash, StandIn
 
@@ -362,10 +363,27 @@ def test_a_shrunk_gradient_under_adam_does_not_excuse_one_under_sgd(monkeypatch)
 
 
 def test_a_job_from_an_earlier_release_still_sends_no_hash_of_same(peer, monkeypatch):
-    monkeypatch.setattr("p2pfl.script.links.peer_link._has_earlier_rounds", lambda _: True)
+    monkeypatch.setattr("p2pfl.script.links.peer_link.progress_in", lambda _: Mock(rounds=1))
     peer.rounds = 1
-    peer.script(same={"classes": [0, 1]})
-    assert not peer.link.hello.same
+    for _ in range(2):
+        peer.script(same={"classes": [0, 1]})
+        assert not peer.link.hello.same
+
+
+def test_a_job_from_an_earlier_release_stops_for_a_mistake_and_goes_on_once_that_is_allowed(peer, monkeypatch):
+    monkeypatch.setattr("p2pfl.script.links.peer_link.progress_in", lambda _: Mock(rounds=1))
+    peer.rounds = 1
+
+    def err(*_):
+        stop(Mistake("gradients-missed", "it is odd", "mend it"))
+
+    with pytest.raises(ScriptStopped, match="--allow gradients-missed"):
+        peer.script(err)
+    assert not peer.sent
+    p2pfl.allow("gradients-missed")
+    with pytest.warns(p2pfl.ScriptWarning, match="it is odd"):
+        peer.script(err)
+    assert len(peer.sent) == 1
 
 
 def test_class_weights_move_the_sum_by_one_clip_at_most(peer):

@@ -18,7 +18,6 @@ from torch.optim import lr_scheduler
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, forget_stops, last_stop, read_mistakes
-from p2pfl.node.disk.run_files import STOPS_FILE
 from p2pfl.script import stop_kinds, stops, warning
 from p2pfl.script.links import peer_link
 from p2pfl.script.mistakes.end_check import check_last_join
@@ -141,19 +140,6 @@ def test_only_a_new_script_clears_the_record_of_a_stop(tmp_path, records):
     assert last_stop(tmp_path) == stopped
     peer_link.PeerLink(peer).connect()
     assert last_stop(tmp_path) is None
-
-
-def test_a_job_with_a_round_under_an_earlier_release_only_warns(tmp_path, monkeypatch):
-    monkeypatch.setattr(peer_link, "progress_in", lambda _: SimpleNamespace(rounds=1))
-    peer = peer_of(1)
-    terms = peer.terms()
-    monkeypatch.setattr(peer, "terms", lambda: replace(terms, only_warns=peer_link._has_earlier_rounds(tmp_path)))
-    with pytest.warns(p2pfl.ScriptWarning, match="it is odd"):
-        run_with(peer, lambda: stop(BY_ROWS))
-    (tmp_path / STOPS_FILE).touch()
-    peer.numbers = [0]
-    with pytest.raises(ScriptStopped):
-        run_with(peer, lambda: stop(BY_ROWS))
 
 
 def test_the_record_forgets_a_stop_and_keeps_what_was_allowed(tmp_path):

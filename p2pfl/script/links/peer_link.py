@@ -100,6 +100,7 @@ def _lock(run: Path, cleanup: ExitStack) -> None:
 
 
 def _has_earlier_rounds(run: Path) -> bool:
+    """Return whether a run has rounds and no `STOPS_FILE`, because it has begun under a release before 0.11.0."""
     status = None if (run / STOPS_FILE).exists() else progress_in(run)
     return status is not None and status.rounds > 0
 
@@ -134,7 +135,7 @@ class PeerLink:
         figures = read_figures(home.run_path)
         terms = replace(terms, lacks_verdict=self._is_done and bool(figures.modes) and not figures.last)
         is_continued = isinstance(self._peer, JobPeer) and self._peer.is_continued
-        return replace(terms, only_warns=_has_earlier_rounds(home.run_path), fault=fields, is_continued=is_continued)
+        return replace(terms, fault=fields, is_continued=is_continued)
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`.
@@ -198,7 +199,9 @@ class PeerLink:
             return None
         constants = {}
         if isinstance(answer, Hello):
-            if not _has_earlier_rounds(self._run):
+            if _has_earlier_rounds(self._run) and self.terms().charter.is_private_script:
+                answer = replace(answer, same={})  # It was approved with the promise that these hashes stay here.
+            else:
                 write_quickly(self._run / STOPS_FILE, b"")
             constants = {name: raw for name, raw in self._constants().items() if name not in answer.tensors}
             answer = replace(answer, constants=list(constants))

@@ -23,7 +23,6 @@ from p2pfl.script.links.opening import folder_and_job, open_link
 from p2pfl.script.links.terms import Terms
 from p2pfl.script.role import ALONE, Role, own_role
 from p2pfl.script.sharing.labeled import CALLER, in_form_of, values_in
-from p2pfl.script.stops import standing
 from p2pfl.script.trial.link import trial_sum
 from p2pfl.script.warning import Mistake, hold_records, warn
 from p2pfl.script.workers import Form, as_in_script, note_call
@@ -255,9 +254,7 @@ def _totals(member: Member, job: str | None, own: Values) -> Values:
 
 
 def _terms_of(link: Callable[[], Link]) -> Terms:
-    terms = as_in_script("terms", lambda: link().terms(), _TERMS)
-    standing.only_warns = terms.only_warns
-    return terms
+    return as_in_script("terms", lambda: link().terms(), _TERMS)
 
 
 @contextmanager
