@@ -43,6 +43,8 @@ from p2pfl.node.jobs.training.script.task import JoinedScript, ScriptLink
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.joined import Joined
 from p2pfl.script.links.peer_link import PeerLink
+from p2pfl.script.loop.lifetime import Lifetime
+from p2pfl.script.session import Session
 
 TENSORS = 50
 TARGETS = {"copies_in_time": 3.0, "copies_in_memory": 1.0}
@@ -96,7 +98,7 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
     before = memory("VmRSS")
     cached = memory("RssFile")
     starts = []
-    for number in Joined(link, weights_of(model, []), None, None, {}):
+    for number in Joined(Session(link, weights_of(model, []), None, None, {}), Lifetime(), None):
         starts.append(time.process_time())
         for array in arrays:
             array[0] += 1  # or the script is warned that it does not train

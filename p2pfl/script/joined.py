@@ -19,7 +19,7 @@ from p2pfl.script.digests import digests_of
 from p2pfl.script.frameworks import as_given, as_one_model, link_for, weights_of
 from p2pfl.script.hints.at_join import look_at_variables
 from p2pfl.script.job_parameters import from_launcher, verify_received
-from p2pfl.script.links.link import KeepsNotes, Link
+from p2pfl.script.links.link import KeepsNotes
 from p2pfl.script.links.opening import folder_and_job
 from p2pfl.script.loop.lifetime import Lifetime
 from p2pfl.script.loop.own_loop import Loop
@@ -27,7 +27,7 @@ from p2pfl.script.main_guard import verify_is_script
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.model.description import description_of
 from p2pfl.script.model.pretrained import following_configuration, pretrained_of
-from p2pfl.script.model.weights import Evaluate, Weights
+from p2pfl.script.model.weights import Evaluate
 from p2pfl.script.partitioning import partitioned_examples
 from p2pfl.script.privacy.rules import BOTH_PERSONS, NO_BATCHES, NO_DP, ONLY_ONCE
 from p2pfl.script.role import own_output, own_role
@@ -124,9 +124,7 @@ def join(
             compare_code=compare_code,
             own_statistics=own_statistics,
         )
-        joined = Joined.__new__(Joined)  # The released constructor makes a session of its own.
-        joined._begin(session, lifetime, total_steps)
-        return joined
+        return Joined(session, lifetime, total_steps)
 
 
 def _checked_steps(total_steps: object) -> int:
@@ -224,22 +222,7 @@ class Joined:
     the round's update is not sent.
     """
 
-    def __init__(
-        self,
-        link: Link,
-        weights: Weights,
-        evaluate: Evaluate | None,
-        examples: int | None,
-        digests: Mapping[str, str],
-        code: Mapping[str, str] | None = None,
-        *,
-        has_summed: bool = False,
-    ) -> None:
-        lifetime = Lifetime()
-        session = Session(link, weights, evaluate, examples, digests, code, has_summed=has_summed)
-        self._begin(session, lifetime, None)
-
-    def _begin(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
+    def __init__(self, session: Session, lifetime: Lifetime, total_steps: int | None) -> None:
         self._session = session
         self._lifetime = lifetime
         self._has_told_steps = False
@@ -284,10 +267,6 @@ class Joined:
     def close(self) -> None:
         """Leave the federation without sending an update. Later calls do nothing."""
         self._lifetime.close()
-
-    def disconnect(self) -> None:
-        """End the connection to the peer."""
-        self._session.disconnect()
 
     @property
     def steps_done(self) -> int:

@@ -9,7 +9,7 @@ import pytest
 import typer
 
 from p2pfl.cli import app
-from tests.docs.python_reference import NOT_IMPORTED, STABLE
+from tests.docs.python_reference import NOT_IMPORTED, ONLY_RETURNED, STABLE
 from tests.released.folders import LAST_RELEASE
 
 
@@ -24,7 +24,7 @@ def test_the_stable_names_are_still_listed_and_have_their_parameters(imports_lib
 
 def verify_name(module, name, parameters):
     named = attrgetter(name)(importlib.import_module(module))
-    if parameters:
+    if parameters and name not in ONLY_RETURNED:
         today = inspect.signature(named).parameters
         takes_any = any(each.kind == each.VAR_KEYWORD for each in today.values())
         assert takes_any or set(parameters) <= today.keys(), f"{module}:{name}"

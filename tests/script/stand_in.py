@@ -21,9 +21,12 @@ from p2pfl.node.jobs.training.script.messages import (
     TrainAnswer,
 )
 from p2pfl.script import frameworks
+from p2pfl.script.joined import Joined
 from p2pfl.script.links import callback_states, peer_link
 from p2pfl.script.links.ranks import meeting
 from p2pfl.script.links.terms import Terms
+from p2pfl.script.loop.lifetime import Lifetime
+from p2pfl.script.session import Session
 from p2pfl.script.stops import ALLOWED_VARIABLE, allowed_kinds
 
 with_library = pytest.mark.filterwarnings(
@@ -36,6 +39,10 @@ with_library = pytest.mark.filterwarnings(
 
 class Crash(Exception):
     pass
+
+
+def joined_by(link, model, evaluate=None):
+    return Joined(Session(link, frameworks.weights_of(model, []), evaluate, None, {}), Lifetime(), None)
 
 
 class StandIn:

@@ -18,8 +18,6 @@ from p2pfl.node.jobs.training.script.messages import Pooled
 from p2pfl.node.jobs.training.script.values import difference, metrics_fault
 from p2pfl.script.callbacks import lightning_validation
 from p2pfl.script.callbacks.evaluation import plain_metrics
-from p2pfl.script.frameworks import weights_of
-from p2pfl.script.joined import Joined
 from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.ranks.meeting import connected_ranks
@@ -27,7 +25,7 @@ from p2pfl.script.sharing.metric_kinds import CountedExamples
 from p2pfl.script.sharing.returned import Returned
 from p2pfl.script.sharing.torch_metrics import read_metric
 from tests.script.pooling_peer import Pooling, evaluated
-from tests.script.stand_in import run_ranks, verify_success
+from tests.script.stand_in import joined_by, run_ranks, verify_success
 
 MODEL = nn.Linear(1, 1)
 RANDOM = torch.Generator().manual_seed(0)
@@ -123,7 +121,7 @@ def test_a_baseline_has_its_own_metrics_in_each_round():
     with Pooling(model, 2).as_peer(shared_metrics=LOSS) as peer:
         link = LocalLink(peer.terms(), 2)
         link.initial_model = peer.initial_model
-        federation = Joined(link, weights_of(model, []), lambda _: next(results), None, {})
+        federation = joined_by(link, model, lambda _: next(results))
         for _ in federation:
             seen.append(federation.metrics["loss"])
             model.bias.data += 1
@@ -378,7 +376,7 @@ def at_ranks(*results):
     def metrics_at(rank):
         with connected_ranks(store, rank, len(results)) as group:
             link = RanksLink(group, None if rank else peer)
-            federation = Joined(link, weights_of(nn.Linear(1, 1), []), lambda _: results[rank], None, {})
+            federation = joined_by(link, nn.Linear(1, 1), lambda _: results[rank])
             list(federation)
             return federation.metrics
 

@@ -18,13 +18,11 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.script import window
 from p2pfl.script.callbacks.rounds import TrainerRounds
-from p2pfl.script.frameworks import weights_of
-from p2pfl.script.joined import Joined
 from p2pfl.script.links.ranks.link import RanksLink
 from p2pfl.script.links.ranks.meeting import connected_ranks
 from p2pfl.script.loaders import loader_place
 from p2pfl.script.stops import ScriptStopped
-from tests.script.stand_in import Crash, StandIn
+from tests.script.stand_in import Crash, StandIn, joined_by
 
 pytestmark = [
     pytest.mark.filterwarnings("error", "ignore:p2pfl.join. the model has not changed"),
@@ -174,7 +172,7 @@ def test_each_rank_returns_to_its_own_place():
         loader = range(3 + 4 * rank)
         with connected_ranks(store, rank, 2) as group:
             link = RanksLink(group, peer if rank == 0 else None)
-            federation = Joined(link, weights_of(nn.Linear(1, 1), []), None, None, {})
+            federation = joined_by(link, nn.Linear(1, 1))
             return [batch for _ in federation for batch in federation.batches(loader)]
 
     with StandIn(nn.Linear(1, 1), 2).as_peer(local_steps=4) as peer, ThreadPoolExecutor(2) as pool:
@@ -299,7 +297,7 @@ def test_the_clock_of_rank_0_decides(clock, capsys):
     def steps_of(rank):
         with connected_ranks(store, rank, 3) as group:
             link = RanksLink(group, peer if rank == 0 else None)
-            federation = Joined(link, weights_of(nn.Linear(1, 1), []), None, None, {})
+            federation = joined_by(link, nn.Linear(1, 1))
             return [len(list(timed(federation.batches("abc"), clock, (3, 0, 50)[rank]))) for _ in federation]
 
     with StandIn(nn.Linear(1, 1), 2).as_peer(local_steps=9, window=10) as peer, ThreadPoolExecutor(3) as pool:
