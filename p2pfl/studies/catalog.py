@@ -66,7 +66,7 @@ class StudyCharter(BaseCharter):
             run these, but only compare them with their own.
         propensity_columns: those that the study's propensity model reads, beside `columns`.
         scales: what the proposer's numbers are like, by column. Each member compares its own before it approves.
-        needs_p2pfl_0_3: set in each new proposal, since release 0.10.0 refuses most studies without it.
+        needs_p2pfl_0_3: has no effect. Stored studies have it, and it is part of their hash.
         engine: the version of the protocol on shares, for a study that runs on them.
         rho: what a study with `epsilon` costs one person, in zCDP. The noise and the charge follow from this number, so
             they are the same on every processor.

@@ -43,7 +43,7 @@ WARNINGS: frozenset[NoteKind] = frozenset(
 class Note(str):
     """A line for the owner of a table. Programs choose notes by `kind` and `column`, and never by their words.
 
-    It is a subclass of `str`, because earlier releases returned notes as plain strings, and users' programs rely on it.
+    It is a `str`, because `Data.notes` promises strings, and has p2pfl's notes beside the plain lines of a task.
 
     Attributes:
         kind: what it is about.

@@ -58,7 +58,7 @@ def test_the_proposal_names_the_holders_and_says_what_they_can_read(banks):
 
 def test_trees_without_the_engine_are_read_and_never_started(banks):
     job, _ = proposed(banks, TREES)
-    terms = {key: value for key, value in job.charter.terms().items() if key not in ("engine", "needs_p2pfl_0_3")}
+    terms = {key: value for key, value in job.charter.terms().items() if key != "engine"}
     old = replace(job, charter=KIND.charter(terms, "bank-a", {}))
     assert "whole rows can be rebuilt" in KIND.summary(old).others_learn
     for step in (KIND.check_terms, KIND.check, KIND.verify_members, lambda job: study_machine(job, RUNTIME)):

@@ -33,26 +33,26 @@ def test_the_six_lines_say_what_the_study_reveals_and_when_its_rules_hold(banks)
     assert "guarantees no privacy" in summary.noise
 
 
-def test_a_study_is_taken_with_the_key_that_the_last_release_asks_for_and_without_it(banks):
+def test_a_stored_study_keeps_the_key_that_new_ones_lack(banks):
     job, _ = proposed(banks, studies.Regression("debt ~ age + region"))
     terms = job.charter.terms()
-    assert terms.pop("needs_p2pfl_0_3")
-    KIND.check_terms(replace(job, charter=KIND.charter(terms, "bank-a", {})))  # as 0.10.0 proposes it
+    assert "needs_p2pfl_0_3" not in terms
+    stored = KIND.charter(terms | {"needs_p2pfl_0_3": True}, "bank-a", {})  # as 0.11.0 proposes it
+    assert stored.terms()["needs_p2pfl_0_3"]
+    KIND.check_terms(replace(job, charter=stored))
 
 
 def test_a_study_that_a_member_would_run_with_release_0_2_is_refused(banks):
     # That release orders these terms otherwise, in sums of the same shape.
     job, _ = proposed(banks, studies.Regression("debt ~ age:income + income + age"))
-    old = replace(job, charter=job.charter.model_copy(update={"needs_p2pfl_0_3": None}))
     file = banks["bank-a"].file
     with exclusive(file.folder, "", SERVE_LOCK):
-        write_peer_state(file, PeerState(releases={"bank-b": "0.10.0", "stranger": "0.2.0"}))
-        KIND.verify_members(old)
-        write_peer_state(file, PeerState(releases={"bank-b": "0.2.0"}))
+        write_peer_state(file, PeerState(releases={"bank-b": "0.11.0", "stranger": "0.2.0"}))
         KIND.verify_members(job)
+        write_peer_state(file, PeerState(releases={"bank-b": "0.2.0"}))
         for check in (KIND.check_terms, KIND.check, KIND.verify_members):
             with pytest.raises(InvalidConfig, match=r"bank-b runs p2pfl 0\.2.*must upgrade"):
-                check(old)
+                check(job)
 
 
 def test_a_member_without_rows_in_the_subgroup_can_approve(banks):

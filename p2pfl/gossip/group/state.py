@@ -301,7 +301,7 @@ class GroupState:
         """Close the link with the member that an error names, or else with the one at this place."""
         peer = self.plan.roster[place]
         if isinstance(error, WrongKeys) and error.peer is not None:
-            peer = error.peer  # The sender is not at fault: older versions pass on others' wrong keys.
+            peer = error.peer  # The sender is not at fault: it passes on others' wrong keys as evidence.
         if error.peer is None:
             error = type(error)(error.reason, peer)
         return self.drop(peer, error)

@@ -691,7 +691,7 @@ class PeerMachine:
             return self._pick.is_common(self._plan, verdict)
         if verdict.bound > self._plan.tolerance:
             return False
-        if self._waits is None:  # Older releases do not pick.
+        if self._waits is None:  # Without `deadlines.training` no member picks, and this one cannot do it alone.
             # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
             self._state.agreed = verdict.proven
             return True

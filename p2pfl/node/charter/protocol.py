@@ -46,8 +46,8 @@ from p2pfl.node.network.requests import Message, decode, encode, read_answer, wr
 from p2pfl.node.network.transport import DuplexStream
 
 PROTOCOL = "/p2pfl/draft/1.0.0"
-NOTHING = b"p2pfl/guest/0.6".ljust(STATE_BYTES, b"\0")
-"""The state of a member that has no draft yet. For zeros, an inviter on 0.10.0 would drop `forwarding`."""
+NOTHING = bytes(STATE_BYTES)
+"""The state of a member that has no draft yet."""
 QUESTION_SECONDS = 30.0
 """Longest time for an answer without a file. A guess."""
 

@@ -1,6 +1,6 @@
 """Exchanges `contact` of `peer.toml`, whom to call at a member, whenever a link comes up or the setting changes.
 
-It names a person and changes with the staff, so it is in no signed record. Peers of release 0.2 lack this protocol.
+It names a person and changes with the staff, so it is in no signed record.
 The news of scripts (`script_news.py`) goes the same way. Peers before 0.12 do not confirm it.
 """
 

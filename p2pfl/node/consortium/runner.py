@@ -178,9 +178,7 @@ class Runner:
             values |= {"result": result.digest, "rounds": result.rounds, "figures": dict(result.figures)}
             values["digests"] = dict(result.digests)
             used = read_used_data(self._job.folder)
-            # A commitment to the data differs from member to member. It is left out if the result has digests of its
-            # own, because release 0.2 then warns unless all digests are equal at all members.
-            if used is not None and not result.digests:
+            if used is not None:
                 values["digests"]["data"] = used.commitment()
             self._folder.note_problem("")
         return validate(End, values, "the job's result")

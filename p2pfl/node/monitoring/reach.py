@@ -80,7 +80,7 @@ class Reach:
                 seconds = scope.deadline - trio.current_time() - RETURN_SECONDS
                 if not missing or seconds <= 0:
                     break
-                with suppress(RemoteError, TransportError):  # An older release does not know the protocol.
+                with suppress(RemoteError, TransportError):  # A faulty member must not end the search.
                     answer = await self._ask(self._roster[place], Reached(tuple(everybody - missing), seconds))
                     missing -= set(answer.places)
         return tuple(everybody - missing)

@@ -105,7 +105,6 @@ def _terms(request: Request, study: Study, columns: Mapping[str, ColumnTerms], p
     terms: dict[str, Any] = {
         "study": with_model_in(study, Path()).to_json(),  # without the proposer's own folder
         "columns": {name: column.model_dump(mode="json", exclude_none=True) for name, column in columns.items()},
-        "needs_p2pfl_0_3": True,
     }
     if propensity:
         terms["propensity_columns"] = list(model_columns(propensity))

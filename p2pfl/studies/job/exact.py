@@ -140,8 +140,6 @@ def verify_members(job: OwnJob[StudyCharter]) -> None:
 
 def _verify_same_sums(job: OwnJob[StudyCharter]) -> None:
     """Refuse a study that a member would run with release 0.2, whose sums can have our shape and another meaning."""
-    if job.charter.needs_p2pfl_0_3:  # That release cannot read these terms.
-        return
     releases = peer_state_in(job.home.path / LEDGER_FOLDER).releases
     if old := [name for name in job.charter.names() if is_older(releases.get(name, ""), "0.3.0")]:
         raise InvalidConfig(f"{old[0]} runs p2pfl 0.2, whose sums can give wrong figures; it must upgrade p2pfl")

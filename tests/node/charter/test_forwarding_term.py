@@ -51,9 +51,8 @@ def founding(tmp_path):
     return SimpleNamespace(draft=draft, ant=ant, bee=bee, keys=draft.roster())
 
 
-@pytest.mark.parametrize("state", [NOTHING, bytes(32)], ids=["today", "before 0.6.0"])
-def test_no_guest_takes_it_from_the_draft(founding, state):
-    assert "forwarding = true" in DraftServer(founding.ant)._text_for("guest", state)
+def test_no_guest_takes_it_from_the_draft(founding):
+    assert "forwarding = true" in DraftServer(founding.ant)._text_for("guest", NOTHING)
     assert founding.ant.read() == founding.draft
 
 

@@ -235,11 +235,11 @@ def test_a_job_whose_folder_is_deleted_shows_what_the_ledger_has(banks, p2pfl):
     assert "the job's files are gone" in shown
 
 
-def test_the_digests_of_a_result_are_equal_at_all_members_as_release_0_2_expects(banks, monkeypatch):
+def test_the_digest_of_the_data_goes_beside_those_of_the_result(banks, monkeypatch):
     monkeypatch.setattr(offline.Toy, "run", lambda *_: Result("1" * 64, digests={"basis": "2" * 64}))
     job = in_force(banks)
-    assert run_at(banks, "bank-a", job, monkeypatch).digests == {"basis": "2" * 64}
-    assert read_used_data(job.terms().folder) is not None
+    end = run_at(banks, "bank-a", job, monkeypatch)
+    assert end.digests == {"basis": "2" * 64, "data": read_used_data(job.terms().folder).commitment()}
 
 
 def test_a_running_job_learns_that_a_member_was_removed(banks):
