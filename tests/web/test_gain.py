@@ -7,9 +7,11 @@ import pytest
 
 from p2pfl import save_model
 from p2pfl.core.gain import gain_of, modes_of
+from p2pfl.core.trace import Evaluated
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.peer_link import PeerLink
 from tests.living import BANKS, make_consortium
@@ -39,7 +41,12 @@ def test_the_page_leads_with_the_verdict_and_draws_the_baseline(banks, tmp_path)
 
 def test_the_page_does_not_claim_to_know_which_rows_a_script_has_evaluated(banks, tmp_path):
     job = finish(banks, banks["bank-a"].propose(like=trial_in(tmp_path)))
-    page = Browser(banks.folders["bank-a"]).enter().ask(f"en/jobs/{job.id}").text
+    browser = Browser(banks.folders["bank-a"]).enter()
+    assert "has measured" not in browser.ask(f"en/jobs/{job.id}").text
+    trace = TraceWriter(job.finished().folder / "run" / TRACE_FILE, traffic=lambda: (0, 0))
+    trace.write(Evaluated(1, {"auc": 0.75}))
+    trace.close()
+    page = browser.ask(f"en/jobs/{job.id}").text
     assert "on rows that it chose" in page
     assert "held-out" not in page
 
