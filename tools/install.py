@@ -24,6 +24,8 @@ CONSTRAINTS = Path(__file__).resolve().parents[1] / "constraints.txt"
 PYTHON = sys.executable
 PIP = (PYTHON, "-m", "pip", "install", "--quiet", "--no-compile")
 UV = (PYTHON, "-m", "uv", "pip", "install", "--quiet", "--python", PYTHON)
+LIBP2P = "libp2p>=0.8.1,!=0.8.2,<=0.8.3"
+"""As in pyproject.toml, which the installer must do without."""
 FASTECDSA = "4.0.0"
 """A version with wheels. It is not in constraints.txt, which must also suit a libp2p that has its pin."""
 LAST_WHEELS = {"coincurve": "3.13", "miniupnpc": "3.13", "lru-dict": "3.14"}
@@ -53,7 +55,8 @@ def install(arguments: list[str], torch_build: str, versions: str = "kept") -> b
     elif not install_torch(torch, torch_build, has_uv, may_use_uv):
         return False
     install_triton_for_rocm()
-    if not succeeds(*PIP, "--no-deps", "--only-binary", "fastecdsa", pinned("libp2p"), f"fastecdsa=={FASTECDSA}"):
+    libp2p = pinned("libp2p") if versions == "pinned" else LIBP2P
+    if not succeeds(*PIP, "--no-deps", "--only-binary", "fastecdsa", libp2p, f"fastecdsa=={FASTECDSA}"):
         return False
     loosen_requirements(metadata.distribution("libp2p"))
     constraints = (pins() if versions == "pinned" else {}) | {"torch": version_of("torch")}
@@ -67,7 +70,7 @@ def install(arguments: list[str], torch_build: str, versions: str = "kept") -> b
 def loosen_requirements(libp2p: metadata.Distribution) -> None:
     """Let the installed libp2p accept `FASTECDSA`, and do without the packages of `LAST_WHEELS` on later Pythons.
 
-    libp2p pins a fastecdsa that needs a compiler and GMP, for the handshake secio, which p2pfl does not use. An
+    libp2p 0.8.1 pins a fastecdsa that needs a compiler and GMP, for the handshake secio, which p2pfl does not use. An
     override would last for one call of uv: the next `pip install` of an extra would try to build these packages.
     """
     path = next(Path(file.locate()) for file in libp2p.files or () if file.match("*.dist-info/METADATA"))

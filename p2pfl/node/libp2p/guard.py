@@ -1,6 +1,6 @@
 """Works around faults of libp2p. Only this file uses libp2p's private attributes.
 
-Each workaround was written for one version of libp2p. `tests/node/libp2p/test_libp2p_contract.py` has a test for each
+The workarounds suit the tested versions of libp2p. `tests/node/libp2p/test_libp2p_contract.py` has a test for each
 of them; run and read these tests before you allow another version.
 """
 
@@ -27,8 +27,8 @@ from p2pfl.core.errors import InvalidConfig
 
 logger = logging.getLogger(__name__)
 
-TESTED_VERSION = "0.8.1"
-"""The version of libp2p that `pyproject.toml` requires. A later installation of another package can replace it."""
+TESTED_VERSIONS = ("0.8.1", "0.8.3")
+"""The versions of libp2p that `pyproject.toml` allows. A later installation of another package can replace them."""
 
 MAX_INCOMING_STREAMS = 32
 """Most incoming streams of a connection. A link needs two; identify and ping need one each for a moment."""
@@ -44,10 +44,10 @@ def verify_version() -> None:
         InvalidConfig: the installed version was not tested.
     """
     installed = version("libp2p")
-    if installed != TESTED_VERSION:
+    if installed not in TESTED_VERSIONS:
         raise InvalidConfig(
-            f"libp2p {installed} is installed, but p2pfl needs {TESTED_VERSION}; "
-            f"run pip install --no-deps libp2p=={TESTED_VERSION}"
+            f"libp2p {installed} is installed, but p2pfl needs {' or '.join(TESTED_VERSIONS)}; "
+            f"run pip install --no-deps libp2p=={TESTED_VERSIONS[0]}"
         )
 
 
@@ -98,6 +98,7 @@ def harden(
     network.set_resource_manager(None)  # its limits are for the whole host, so one peer could lock out all others
     network.set_stream_handler(_contained(network.common_stream_handler))
     _silence_auto_connector(network)
+    _hold_accepted_sockets(network)
     # Do not ask peers to identify themselves: that takes a stream per connection, runs in trio's system tasks, and
     # stores any addresses that a peer claims. Answering such questions stays possible.
     host._schedule_identify = _do_nothing
@@ -112,13 +113,39 @@ def _silence_auto_connector(network: Swarm) -> None:
     network.auto_connector.record_disconnect = _do_nothing  # it would store every peer that ever disconnected
 
 
+def _hold_accepted_sockets(network: Swarm) -> None:
+    """Leave an accepted socket to its multiplexer, which closes it after the last frame.
+
+    libp2p 0.8.3 closes it as soon as the connection begins to close, and so cuts off what is still on its way.
+    """
+    upgrade = network._do_handle_inbound_connection
+
+    async def upgrade_and_hold(*arguments: Any) -> None:
+        if await upgrade(*arguments) is not None:
+            await trio.sleep_forever()  # Our listener cancels this when the socket is closed.
+
+    network._do_handle_inbound_connection = upgrade_and_hold
+
+
+def _leave_to_handler(stream: NetStream) -> None:
+    """Let only its handler, or the end of the host, end an incoming stream and the task that reads it.
+
+    libp2p 0.8.3 cancels a connection's handlers 0.1 s after its end, although they may have data left to read. It also
+    closes the stream of a handler that returns, although a relayed connection goes on over it.
+    """
+    stream.swarm_conn._nursery = stream.swarm_conn._task = None
+    stream._keep_open = True
+
+
 def _contained(handler: Any) -> Any:
     """Wrap the handler of all incoming streams: an error in it must reset the stream, and not stop the host."""
 
     async def contained(stream: NetStream) -> None:
-        if _incoming(stream) > MAX_INCOMING_STREAMS:
+        # A stream has no connection if that has just ended.
+        if stream.swarm_conn is None or _incoming(stream) > MAX_INCOMING_STREAMS:
             await reset(stream)
             return
+        _leave_to_handler(stream)
         try:
             await handler(stream)
         except BaseExceptionGroup as group:

@@ -279,12 +279,14 @@ class YamuxConnection(IMuxedConn):
     After any error `start` closes the connection and returns. Nothing that a peer sends can raise an exception there.
     """
 
+    on_close: Callable[[], Awaitable[None]] | None = None
+    """libp2p sets this on an instance, and may delete it there before `start` returns."""
+
     def __init__(self, secured_conn: ISecureConn, peer_id: ID, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         self.secured_conn = secured_conn
         self.peer_id = peer_id
         self.event_started = trio.Event()
         self.event_closed = trio.Event()
-        self.on_close: Callable[[], Awaitable[None]] | None = None
         self._limits = limits
         self._streams: dict[int, YamuxStream] = {}
         self._numbers = StreamNumbers(secured_conn.is_initiator)

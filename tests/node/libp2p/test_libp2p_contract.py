@@ -1,4 +1,4 @@
-"""One contract test for each trap of libp2p 0.8.1 that the transport guards against, by the number of the trap.
+"""One contract test for each trap of libp2p that the transport guards against, by the number of the trap.
 
 They fail where a guard is removed, and most of them where an upgrade changes what it guards. Traps 4, 5, 6 and 8 are
 those of the muxer: our own is free of them, libp2p's own is mended as far as that goes, except for 8: over it a peer
@@ -10,6 +10,7 @@ import logging
 import re
 import socket
 from functools import partial
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,7 @@ from tests.trio_tools import trio_test
 
 GONE = (StreamEOF, NetStreamReset)
 """How stock shows a reset: the first where nothing was buffered, the second where something was."""
+STOCK_RESET = StreamEOF if version("libp2p") == "0.8.1" else NetStreamReset
 
 both_muxers = pytest.mark.parametrize("muxer", [YamuxConnection, GuardedYamux])
 
@@ -95,6 +97,7 @@ async def test_0_every_private_attribute_we_touch_exists() -> None:
     touched = {
         host: ["_schedule_identify", "remove_stream_handler"],
         net: ["retry_config", "common_stream_handler", "_schedule_auto_connect", "connections", "_inbound_limiter"],
+        swarm.Swarm: ["_do_handle_inbound_connection"],
         net.upgrader: ["muxer_multistream", "security_multistream"],
         net.auto_connector: ["maybe_connect", "run_background_task", "record_disconnect"],
         net.upgrader.muxer_multistream: ["_selector", "negotiate_timeout"],
@@ -285,7 +288,7 @@ async def test_5_over_stock_what_is_held_without_credit_is_bounded(monkeypatch: 
         assert not b.transport.is_connected(a.identity)
 
 
-@pytest.mark.parametrize(("muxer", "shown"), [(GuardedYamux, StreamEOF), (YamuxConnection, NetStreamReset)])
+@pytest.mark.parametrize(("muxer", "shown"), [(GuardedYamux, STOCK_RESET), (YamuxConnection, NetStreamReset)])
 @trio_test
 async def test_6_a_reset_is_no_end(muxer: Any, shown: type[Exception]) -> None:
     ends: list[type[BaseException]] = []
@@ -557,14 +560,15 @@ async def test_19_a_host_that_is_all_stock_reaches_ours_and_ours_reaches_it() ->
         await stock.close()
 
 
+@pytest.mark.parametrize("has_dialed", [True, False])
 @trio_test
-async def test_20_leaving_delivers_what_was_written() -> None:
+async def test_20_leaving_delivers_what_was_written(has_dialed: bool) -> None:
     """Stock's muxer drops, at the end of a connection, what its reader has not asked for yet."""
     data = bytes(range(256)) * 8000
     a, b = nodes(2)
     async with b.run():
         async with a.run():
-            await a.connect(b)
+            await (a.connect(b) if has_dialed else b.connect(a))
             outgoing, incoming = await a.lane_to(b)
             await assert_works(a, b)
             await outgoing.write(data)
@@ -572,3 +576,20 @@ async def test_20_leaving_delivers_what_was_written() -> None:
         assert await receive(incoming, len(data)) == data
         with pytest.raises(StreamReset):
             await receive(incoming, 1)
+
+
+@trio_test
+async def test_21_an_accepted_socket_stays_open_until_the_other_end_has_closed(monkeypatch) -> None:
+    """A closed socket would answer the other end's next frame with a reset of TCP, which discards data on its way."""
+    async with pair() as (a, b):
+        dialed, accepted = (network(node).get_connections()[0].muxed_conn for node in (a, b))
+        close_socket, addresses = dialed._close_socket, []
+
+        async def close_late() -> None:
+            await trio.testing.wait_all_tasks_blocked()
+            addresses.append(accepted.get_remote_address())  # None, if that socket is closed
+            await close_socket()
+
+        monkeypatch.setattr(dialed, "_close_socket", close_late)
+        await b.transport.disconnect(a.identity)
+        assert addresses[0] is not None
