@@ -10,8 +10,11 @@ import platform
 import subprocess
 import sys
 import sysconfig
-from importlib.metadata import version
+import tomllib
+from importlib.metadata import distribution, version
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[1]
 TENSORFLOW = "tensorflow-cpu" if platform.machine() == "x86_64" else "tensorflow"
@@ -56,6 +59,25 @@ def python_with(name):
     ours = [str(ROOT), *(path for path in sys.path if path.endswith("site-packages"))]
     Path(sysconfig.get_path("purelib", "venv", {"base": folder}), "p2pfl.pth").write_text("\n".join(ours) + "\n")
     return python
+
+
+def python_of_a_node(folder):
+    """Return an interpreter that finds only p2pfl, the dependency group `script`, and what that requires."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
+    site = Path(sysconfig.get_path("purelib", "venv", {"base": folder}))
+    (site / "p2pfl").symlink_to(ROOT / "p2pfl")
+    ours = Path(sysconfig.get_path("purelib"))
+    entries = set(ours.glob("p2pfl_mesh-*.dist-info"))
+    wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]["script"]
+    while wanted:
+        requirement = Requirement(wanted.pop())
+        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+            package = distribution(requirement.name)
+            entries |= {Path(package.locate_file(file.parts[0])) for file in package.files if file.parts[0] != ".."}
+            wanted += package.requires or ()
+    for entry in entries:
+        (site / entry.name).symlink_to(entry)
+    return folder / "bin" / "python"
 
 
 if __name__ == "__main__":

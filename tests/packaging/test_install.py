@@ -12,9 +12,11 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from packaging.requirements import Requirement
 
-from p2pfl.node.libp2p.guard import TESTED_VERSION
-from tests.packaging.sources import ROOT
+from p2pfl.node.libp2p.guard import TESTED_VERSIONS
+from tests.environments import python_of_a_node
+from tests.packaging.sources import ROOT, run
 
 
 def load_tool(name):
@@ -87,9 +89,10 @@ def test_the_cpu_build_is_preferred_and_each_way_has_a_fallback(machine, failing
 @pytest.mark.parametrize("versions", ["kept", "pinned"])
 def test_an_installed_torch_stays_and_other_packages_are_pinned_only_on_request(versions):
     tool = load_tool("install")
-    constraints = []
+    constraints, words = [], []
 
     def succeeds(*command, **_):
+        words.extend(command)
         if "--constraint" in command:
             constraints.extend(Path(command[command.index("--constraint") + 1]).read_text().split())
         return True
@@ -100,6 +103,7 @@ def test_an_installed_torch_stays_and_other_packages_are_pinned_only_on_request(
     assert tool.install(["."], "auto", versions)
     assert [line for line in constraints if line.startswith("torch==")] == ["torch==2.16.0+cu130"]
     assert (tool.pinned("typer") in constraints) == (versions == "pinned")
+    assert (tool.pinned("libp2p") if versions == "pinned" else tool.LIBP2P) in words
     tool.version_of = {"torch": "2.5.1"}.get
     with pytest.raises(SystemExit, match=r"needs PyTorch 2\.10 or later, not 2\.5\.1"):
         tool.install(["."], "auto", versions)
@@ -128,9 +132,19 @@ def test_uv_is_used_only_if_it_can_see_the_installed_torch(tmp_path, package, in
 def test_the_requirements_agree_with_the_installer_and_the_peer():
     tool = load_tool("install")
     required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    assert tool.pinned("libp2p") == f"libp2p=={TESTED_VERSION}"
-    assert {tool.pinned("libp2p"), "torch>={}.{}".format(*tool.OLDEST_TORCH)} <= set(required)
+    assert tool.pins()["libp2p"] in TESTED_VERSIONS
+    assert tuple(Requirement(tool.LIBP2P).specifier.filter(f"0.8.{patch}" for patch in range(9))) == TESTED_VERSIONS
+    assert {tool.LIBP2P, "torch>={}.{}".format(*tool.OLDEST_TORCH)} <= set(required)
     assert len(tool.pins()) == len(tool.CONSTRAINTS.read_text().splitlines())
+
+
+def test_a_script_on_another_machine_needs_only_its_group_of_packages(tmp_path):
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    assert set(project["dependency-groups"]["script"]) <= set(project["project"]["dependencies"])
+    program = (
+        "import importlib.util as u, p2pfl.script.links.remote.link; p2pfl.join; print(u.find_spec('libp2p'))"
+    )
+    assert run(python_of_a_node(tmp_path), "-c", program, folder=tmp_path) == "None\n"
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def test_the_lowest_versions_pass_tests_that_use_each_library(tmp_path, monkeypa
     (tmp_path / "overrides.txt").write_text(OVERRIDES)
     monkeypatch.setenv("UV_OVERRIDE", str(tmp_path / "overrides.txt"))
     # With the system's certificates, as pip has them behind a company's proxy.
-    uv = (sys.executable, "-m", "uv", "--quiet", "--native-tls")
+    uv = (sys.executable, "-m", "uv", "--quiet", "--system-certs")
     extras = [f"--extra={name}" for name in EXTRAS]
     run(*uv, "pip", "compile", "--resolution=lowest-direct", *extras, "pyproject.toml", "-o", lowest, folder=source)
     run(*uv, "venv", "--python", sys.executable, environment, folder=source)

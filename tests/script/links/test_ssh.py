@@ -11,6 +11,7 @@ import pytest
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from tests.environments import python_of_a_node
 from tests.living import living  # noqa: F401 - a fixture
 from tests.sshd import script_link, sshd  # noqa: F401 - a fixture
 
@@ -55,9 +56,10 @@ def test_a_script_without_a_folder_trains_through_ssh_that_breaks_and_hangs(tmp_
     via = sshd.via(script_link(living.folders["bank-c"], job.id[:8]))
     node = tmp_path / "node"
     node.mkdir()
+    python = python_of_a_node(tmp_path / "environment")
 
     def start(folder, *arguments, via=""):
-        command = [sys.executable, "-c", SCRIPT, folder, job.id, *arguments]
+        command = [python if via else sys.executable, "-c", SCRIPT, folder, job.id, *arguments]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         process = stack.enter_context(subprocess.Popen(command, cwd=node, env=os.environ | {"P2PFL_VIA": via}, **pipes))
         stack.callback(process.kill)
