@@ -97,13 +97,12 @@ class CopyWatch:
     def _copies(self) -> dict[tuple[int, Tensor], list[Tensor]]:
         """Return the tensors that may be copies of a watched parameter, by index in `keep` and by that parameter."""
         of_model = set(self._model.parameters())
-        trained = list(self._trained())
         copies = {}
         for index, kept in enumerate(self._keep):
             held = [kept] if isinstance(kept, nn.Module) else own_weights(kept, [self._model]).values()
             tensors = [each for value in held for each in _tensors(value) if each not in of_model]
             shapes = Counter(each.shape for each in tensors)
-            for weights in trained:
+            for weights in self._trained() if tensors else ():
                 if Counter(each.shape for each in weights) <= shapes:
                     copies[index, weights[0]] = [each for each in tensors if each.shape == weights[0].shape]
         return copies
