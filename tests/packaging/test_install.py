@@ -141,9 +141,7 @@ def test_the_requirements_agree_with_the_installer_and_the_peer():
 def test_a_script_on_another_machine_needs_only_its_group_of_packages(tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     assert set(project["dependency-groups"]["script"]) <= set(project["project"]["dependencies"])
-    program = (
-        "import importlib.util as u, p2pfl.script.links.remote.link; p2pfl.join; print(u.find_spec('libp2p'))"
-    )
+    program = "import importlib.util as u, p2pfl.script.links.remote.link; p2pfl.join; print(u.find_spec('libp2p'))"
     assert run(python_of_a_node(tmp_path), "-c", program, folder=tmp_path) == "None\n"
 
 

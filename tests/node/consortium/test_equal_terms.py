@@ -25,7 +25,7 @@ def test_the_terms_are_equal_whatever_the_members_claim(banks, tmp_path, monkeyp
         values = values | {"start": str(tmp_path / "start.safetensors")}
     unclaimed = propose(banks, **values)[1].terms()
     monkeypatch.setattr(peer_state, "is_held", lambda *_: True)  # Claims count only while the peer serves.
-    for release in ("0.2.0", "0.9.0", "99", "no version"):
+    for release in ("0.3.0", "0.9.0", "99", "no version"):
         state = {"releases": {"bank-b": release}, "contacts": {"bank-b": "", "bank-c": ""}}
         (banks["bank-a"].file.folder / peer_state.STATE_FILE).write_text(json.dumps(state))
         job, charter, _ = propose(banks, **values)
