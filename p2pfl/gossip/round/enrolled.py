@@ -70,11 +70,9 @@ class Enrolled:
     def min_survivors(self) -> int:
         """The fewest survivors of a sum that this peer votes for, unmasks or adopts.
 
-        In a session of its own, it demands three quarters of the members, so that nobody can single out a few updates.
-        In other sessions it accepts the charter's minimum, because peers of older versions may have certified that few.
+        It demands three quarters of the members, so that nobody can single out a few updates.
         """
-        is_member = self.terms.me in self.members
-        return max(self.terms.min_survivors, threshold(len(self.members)) if is_member else 0)
+        return max(self.terms.min_survivors, threshold(len(self.members)))
 
     @cached_property
     def aggregators(self) -> tuple[int, ...]:

@@ -120,20 +120,21 @@ class RoundConfig:
         return ALL_KINDS if self.max_update else KINDS
 
     def allows(self, members: Collection[int]) -> bool:
-        """Return whether the charter allows a session of these members."""
+        """Return whether the charter allows a session of these members.
+
+        A leaf cannot see whom its center leaves out, so a star needs T of its members.
+        """
         enough = len(members) >= self.min_survivors and max_colluders(len(members)) >= self.colluders
-        return enough and (self.center is None or self.center in members)
+        if self.center is None:
+            return enough
+        return enough and self.center in members and len(members) >= threshold(len(self.group))
 
     def may_begin(self, members: Collection[int]) -> bool:
-        """Return whether this peer itself would begin a session with these members. It asks for more than `allows`.
+        """Return whether this peer itself would begin a session with these members.
 
-        A group needs the quorum, which a proof cannot show: it depends on who had left the job by then.
-        A leaf cannot see whom its center leaves out, so it demands T of the star's members. `allows` does not, because
-        peers of older versions begin smaller sessions, whose averages must still be accepted.
+        A group also needs the quorum, which a proof cannot show: it depends on who had left the job by then.
         """
-        if self.center is None:
-            return self.allows(members) and self.quorum.is_met(members, self.group)
-        return self.allows(members) and len(members) >= threshold(len(self.group))
+        return self.allows(members) and (self.center is not None or self.quorum.is_met(members, self.group))
 
     def aggregators(self, members: tuple[int, ...]) -> tuple[int, ...]:
         """Return who sums the chunks of a session of these members, in the chunks' order."""

@@ -1,5 +1,7 @@
 """The two gates of a round, and what one lying stage of one member can do."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -66,6 +68,22 @@ def test_no_certificate_can_be_made_without_enough_equal_votes(wrong: dict[int, 
 @pytest.mark.parametrize("survivors", [(0, 1), (0, 1, 7)])
 def test_votes_cannot_certify_survivors_that_the_terms_forbid(survivors: tuple[int, ...]) -> None:
     assert Certificate.find(enrolled(), votes(survivors, *MEMBERS)) is None
+
+
+@pytest.mark.parametrize("me", [0, 6], ids=["member", "outsider"])
+def test_a_sum_needs_three_quarters_of_its_session_also_for_a_peer_outside_it(me: int) -> None:
+    members = tuple(range(6))
+    terms = replace(enrolled().terms, roster=tuple(map(PeerId, "abcdefg")), group=tuple(range(7)), me=me)
+    session = replace(enrolled(), terms=terms, members=members)
+    assert Certificate.find(session, votes(members[:5], *members)) is not None
+    assert Certificate.find(session, votes(members[:4], *members)) is None
+
+
+def test_votes_cannot_certify_a_sum_of_a_small_part_of_a_star() -> None:
+    star = replace(enrolled().terms, roster=tuple(map(PeerId, "abcdef")), center=0)
+    of_five, of_six = (replace(enrolled(), terms=replace(star, group=tuple(range(size)))) for size in (5, 6))
+    assert Certificate.find(of_five, votes(MEMBERS, *MEMBERS)) is not None
+    assert Certificate.find(of_six, votes(MEMBERS, *MEMBERS)) is None
 
 
 def test_secrets_serve_one_certificate_and_refuse_a_second() -> None:

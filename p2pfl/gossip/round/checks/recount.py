@@ -203,8 +203,8 @@ class Recount:
     def _can_nobody_compare(self, chunk: int, run: int, answers: _Answers) -> bool:
         """Return whether waiting is useless, because two survivors are gone, and their uploads with them.
 
-        A recounter can infer one missing upload, but not two. The deadline would end this wait too, but members that
-        run release 0.2.0 would begin the next round before it. If the signer may have cheated, this peer still waits.
+        A recounter can infer one missing upload, but not two. So the round need not last until its deadline. If the
+        signer may have cheated, this peer still waits.
         """
         have_enough_tried = len(answers.confirming | answers.unable) >= confirmations_needed(self.context)
         return have_enough_tried and not self._may_signer_have_cheated(chunk, run) and self._are_two_gone(chunk, run)
