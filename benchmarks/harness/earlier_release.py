@@ -9,8 +9,8 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "362baed2"
-"""The commit of 0.11.0."""
+LAST_RELEASE = "b69c3961"
+"""The commit of 0.12.0."""
 
 
 def environments(commit: str, folder: Path) -> dict[str, dict[str, str]]:

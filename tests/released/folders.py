@@ -10,7 +10,7 @@ import pytest
 from tests.released.answers import output, unpack
 
 HERE = Path(__file__).parent
-LAST_RELEASE = HERE / "362baed2"
+LAST_RELEASE = HERE / "b69c3961"
 """The one release whose programs, commands and names must still work."""
 BANKS = ("bank-a", "bank-b", "bank-c")
 

@@ -19,7 +19,15 @@ from p2pfl import Consortium
 from tests.released.answers import output
 
 PREDICTING = ("regression", "trees", "scorecard", "training", "noisy-regression", "noisy-training")
-EXPORTED = ("adapter", "exact-diffusion", "moments-and-fedavgm", "personal-layers", "short-rounds", "private-script")
+EXPORTED = (
+    "adapter",
+    "exact-diffusion",
+    "moments-and-fedavgm",
+    "personal-layers",
+    "short-rounds",
+    "private-script",
+    "sent-script",
+)
 SUMMARY = ("reads", "sends", "others_learn", "noise", "code", "members")
 
 
@@ -73,6 +81,10 @@ def answers_without_peers(recorded):
         output("export", "bank-b", "values.json", "--job", jobs["survey"])
         return sorted([name, list(values)] for name, values in bank.job(jobs["survey"]).result().items())
 
+    def sent_code():
+        code = output("code", "bank-b", jobs["sent-script"], "--all")
+        return [line in code for line in ("import p2pfl", "federation.step()")]
+
     questions = {
         "coefficients": coefficients,
         **{job: partial(scores, job) for job in PREDICTING},
@@ -85,6 +97,7 @@ def answers_without_peers(recorded):
         "the ring's model": partial(norms, "own-algorithm", "bank-c"),
         "the series": series,
         "the survey": survey,
+        "the sent code": sent_code,
         "own statistics": partial(exported, "own-statistics", "bank-c", "--own-statistics"),
         **{job: partial(exported, job) for job in EXPORTED},
     }
@@ -128,6 +141,7 @@ def answers_with_peers():
             ("personal-layers", "--continue"),
             ("shared-metrics", "--continue"),
             ("private-script", "--continue", "--epsilon", "1"),
+            ("sent-script", "--continue", "--yes"),
         ):
             if job in jobs:
                 output("propose", "bank-a", option, jobs[job], *more)
