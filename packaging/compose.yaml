@@ -1,5 +1,5 @@
 # A consortium of four banks on one machine, each in a container of its own that sees only its own folder:
-#   podman build --format docker -f packaging/Containerfile -t p2pfl:0.12.0 .
+#   podman build --format docker -f packaging/Containerfile -t p2pfl:0.13.0 .
 #   podman-compose -f packaging/compose.yaml up
 #   podman-compose -f packaging/compose.yaml exec bank-a p2pfl propose /peer --task digits
 #   podman-compose -f packaging/compose.yaml exec bank-b p2pfl jobs /peer
@@ -7,7 +7,7 @@
 # In a real consortium each bank runs its own container, as in docs/deploy.md.
 
 x-bank: &bank
-  image: p2pfl:0.12.0
+  image: p2pfl:0.13.0
   depends_on:
     setup:
       condition: service_completed_successfully
@@ -20,7 +20,7 @@ x-bank: &bank
 
 services:
   setup:
-    image: p2pfl:0.12.0
+    image: p2pfl:0.13.0
     user: "0:0"
     entrypoint: [/bin/sh, /setup.sh]
     volumes:

@@ -32,7 +32,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: folder
-      image: p2pfl:0.12.0
+      image: p2pfl:0.13.0
       command: [sleep, infinity]
       securityContext:
         allowPrivilegeEscalation: false

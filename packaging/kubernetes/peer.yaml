@@ -29,7 +29,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: peer
-          image: p2pfl:0.12.0
+          image: p2pfl:0.13.0
           args: [serve, --quiet, /peer]  # `peer` would end with its training, and be restarted for ever
           env:
             - {name: CREDENTIALS_DIRECTORY, value: /run/credentials}  # where the peer looks for p2pfl-passphrase
