@@ -239,7 +239,7 @@ class Joined:
     def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
         self._lifetime.close(error)
         if error is None:
-            self._session.verify_result()
+            self._session.end.verify_result()
 
     def __iter__(self) -> Iterator[int]:
         return self._loop.passes()

@@ -14,7 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
-from p2pfl.node.disk.script_notes import LateMetrics, Note
+from p2pfl.node.disk.script_notes import Note
 from p2pfl.node.jobs.training.script.account import NOT_PRIVATE
 from p2pfl.node.jobs.training.script.messages import (
     Answer,
@@ -31,6 +31,7 @@ from p2pfl.script.code_digests import script_name
 from p2pfl.script.end_report import EndReport
 from p2pfl.script.frameworks import as_given
 from p2pfl.script.hints.first_update import FirstUpdate
+from p2pfl.script.job_end import JobEnd
 from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.job_tensors import JobTensors
 from p2pfl.script.kept_parts import KeptParts
@@ -44,20 +45,13 @@ from p2pfl.script.model.weights import Evaluate, Weights
 from p2pfl.script.outer_step import OuterStep
 from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.partitioning import partitioned_examples, warn_of_several_lengths
-from p2pfl.script.position import Next, Plan, Position, action_after_job, rounds_left_out
+from p2pfl.script.position import Plan, Position
 from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.role import is_rehearsal
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
-from p2pfl.script.stops import (
-    begin_anew,
-    has_launcher,
-    raise_failure,
-    reject_result,
-    standing,
-    verify_not_stopped,
-)
-from p2pfl.script.warning import Mistake, show, warn
+from p2pfl.script.stops import begin_anew, standing, verify_not_stopped
+from p2pfl.script.warning import show, warn
 from p2pfl.script.window import IGNORES_WINDOW, Ranks, Window
 
 if TYPE_CHECKING:
@@ -91,7 +85,6 @@ class Session:
         own_statistics: bool | None = None,
         has_trainer: bool = False,
     ) -> None:
-        self._has_judged_result = False
         self._link = link
         self.weights = weights
         self._has_summed = has_summed
@@ -135,6 +128,7 @@ class Session:
             link, weights, is_wanted=own_statistics, watch=self.watch, prints=self.is_first_rank
         )
         self._statistics.follow(self.terms, self._tensors.key_of_name)
+        self.end = JobEnd(self, self._statistics, self._load)
         self._replaced = ReplacedBuffers()
         self._first_update = FirstUpdate(link)
         if has_summed:
@@ -280,74 +274,9 @@ class Session:
             self.watch.end_connection()
         self.is_global = True
         last_round, self._last_round = self._last_round, None
-        if left_out := rounds_left_out(last_round, self.plan):
-            yield from self._discarded_rounds(left_out.start)
-        action = action_after_job(self.position, self.plan)
-        if action is Next.REPEAT_STEP:
-            yield from self._repeated_last_step()
-        elif action is Next.TRAIN:
-            self.position.begin_last_pass()
-            yield from self._discarded_rounds(self.training.rounds - 1)
+        yield from self.end.remaining_rounds(last_round)
         self._end_private()
-        last_model = self.load_result()
-        if self._link.terms().lacks_verdict and self.evaluation.is_on:
-            self.store_note(LateMetrics(self.evaluation.evaluate(EvaluateRequest(), "the job's result").metrics))
-        fault = self._link.terms().fault
-        self._statistics.tell_trial(self.evaluation, self._load, last_model)
-        self.weights.note_result()
-        self.watch.end_loop()
-        self.evaluation.end(self._link)
-        if fault and not self._has_judged_result:  # A trainer's callback comes here again.
-            self._has_judged_result = True
-            self._reject_result(Mistake(fault[0], fault[1], fault[2]))
-
-    def _reject_result(self, mistake: Mistake) -> None:
-        """Let further ranks fail only if the first raises. At their exit, a launcher would kill it while it saves."""
-        if self.is_first_rank:
-            reject_result(mistake)
-        all_raise = self.at_any_rank(self.is_first_rank and self._raises_for_result() and not has_launcher())
-        if all_raise and not self.is_first_rank:
-            reject_result(mistake)
-
-    def _raises_for_result(self) -> bool:
-        return not self._has_trainer and self.terms.charter.series is None and self.terms.charter.privacy is None
-
-    def _repeated_last_step(self) -> Iterator[int]:
-        """Yield the last round to a script that has joined after it, since only its own code can save the result."""
-        link = self._link
-        if not isinstance(link, Resumable) or not link.begin_repeat():
-            return
-        self.end_report.note_repeat()
-        self.position.begin_last_pass()
-        self.watch.begin_loop(self.terms, self.initial_model)
-        self.evaluation.end(link)
-        yield from self._discarded_rounds(self.training.rounds - 1)
-        # Not before the step: a schedule that has reached its end may refuse another one.
-        if self.at_any_rank(bool(self.weights.keep)) and (kept := link.stored_keep()):
-            try:
-                self.weights.restore(kept)
-            except InvalidConfig:  # Any script may join a finished job for its model.
-                show("keep has other objects than during the job, so they do not get its stored states")
-        if self.evaluation.is_on:  # `evaluate=` may be where the script saves.
-            self.load_result()
-            self.evaluation.evaluate(EvaluateRequest(), "the final model")
-            self.watch.note_metrics(self.evaluation.counted)
-
-    def _discarded_rounds(self, first: int) -> Iterator[int]:
-        """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""
-        self.pause_round()
-        for round in range(first, self.training.rounds):
-            if not self.at_any_rank(bool(self.load_result())):
-                return  # `--alone` has no average, and makes fewer rounds on purpose.
-            self.window = Window(self.training.window, self._ranks)
-            self.batches.begin_round(round, self.training, self.window)
-            with self.watch.discarded_round(round):
-                yield round
-
-    def verify_result(self) -> None:
-        """At the loop's end, raise if the job's result is unusable, and no launcher would tell. A series goes on."""
-        if self._has_judged_result and self._raises_for_result():
-            raise_failure()
+        self.end.take_result()
 
     def verify_can_be_private(self) -> None:
         if self._has_trainer:

@@ -23,6 +23,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.script import frameworks
 from p2pfl.script.joined import Joined
 from p2pfl.script.links import callback_states, peer_link
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.ranks import meeting
 from p2pfl.script.links.terms import Terms
 from p2pfl.script.loop.lifetime import Lifetime
@@ -74,6 +75,9 @@ class StandIn:
         """Ask for Adam's second moments of the trained parameters, and give a flat average."""
         lengths = {name: moments_length(each.shape) for name, each in model.named_parameters() if each.requires_grad}
         self.of_train = {"moment_names": [*lengths], "moments": raw_of(torch.ones(sum(lengths.values()))), "members": 3}
+
+    def outcome(self):
+        return Outcome()
 
     def terms(self):
         shapes = {name: list(tensor.shape) for name, tensor in self.tensors.items()}

@@ -20,6 +20,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, forget_stops, last_stop, read_mistakes
 from p2pfl.script import stop_kinds, stops, warning
 from p2pfl.script.links import peer_link
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.mistakes.end_check import check_last_join
 from p2pfl.script.role import SERIES_OUTPUT
 from p2pfl.script.stops import ScriptStopped, stop
@@ -171,8 +172,8 @@ def test_a_short_schedule_stops_and_a_longer_one_is_not_undone_by_its_stored_sta
 
 def test_without_a_launcher_the_end_of_the_loop_raises_what_is_wrong_with_the_result(monkeypatch):
     peer = peer_of(2)
-    terms = replace(peer.terms(), fault=["untrained-result", "it is untrained", "train again"])
-    monkeypatch.setattr(peer, "terms", lambda: terms)
+    fault = Mistake("untrained-result", "it is untrained", "train again")
+    monkeypatch.setattr(peer, "outcome", lambda: Outcome(fault))
     with pytest.warns(p2pfl.ScriptWarning), pytest.raises(ScriptStopped, match="--allow untrained-result"):
         run_with(peer, lambda: None)
     assert len(peer.answers) == 2

@@ -12,6 +12,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Train,
 )
 from p2pfl.node.jobs.training.script.values import Values
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.terms import Terms
 
 Load = Callable[[Mapping[str, RawTensor]], None]
@@ -28,6 +29,9 @@ class Link(Protocol):
 
     def secure_sum(self, values: Values) -> Values:
         """Return the totals over all members. A link that does this is used for nothing else."""
+
+    def outcome(self) -> Outcome:
+        """Return how the job has turned out for this member. Call it once `connect` has returned False."""
 
     def final_metrics(self) -> Values:
         """Return the shared metrics of the model with which the peer has ended; none if that was not evaluated."""

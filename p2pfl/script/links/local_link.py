@@ -23,6 +23,7 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.jobs.training.script.values import Values, checked_statistics, describe_statistics, metrics_fault
 from p2pfl.script.links.link import Load, Move
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.tensor_keys import kept_by_baseline
 from p2pfl.script.links.terms import Terms
 from p2pfl.script.mistakes.zero_statistics import check_zeros
@@ -158,6 +159,9 @@ class LocalLink:
         if self._kept.tensors:  # Otherwise the script has the model already.
             load(self._kept.tensors)
         return {}
+
+    def outcome(self) -> Outcome:
+        return Outcome()
 
     def final_metrics(self) -> Values:
         return self._final_metrics

@@ -44,6 +44,7 @@ from p2pfl.script.links.callback_states import read_states, write_states
 from p2pfl.script.links.end_lines import tell_of_end
 from p2pfl.script.links.job_peer import JobPeer
 from p2pfl.script.links.link import Load, Move
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.peer_process import PeerProcess
 from p2pfl.script.links.stored_keep import stored_keep
 from p2pfl.script.links.terms import Terms, read_terms
@@ -128,14 +129,8 @@ class PeerLink:
         """
         if isinstance(self._peer, JobPeer) and self._peer.survey:
             return Terms("", "", {}, [], survey_text=self._peer.survey.model_dump_json(), person=self._peer.person)
-        home = self._peer.home()
-        terms = read_terms(home.charter_path)
-        fault = result_fault(home.run_path, terms.charter) if self._is_done else None
-        fields = [] if fault is None else [fault.kind, fault.problem, fault.advice]
-        figures = read_figures(home.run_path)
-        terms = replace(terms, lacks_verdict=self._is_done and bool(figures.modes) and not figures.last)
         is_continued = isinstance(self._peer, JobPeer) and self._peer.is_continued
-        return replace(terms, fault=fields, is_continued=is_continued)
+        return replace(read_terms(self._peer.home().charter_path), is_continued=is_continued)
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`.
@@ -171,6 +166,15 @@ class PeerLink:
             raise InvalidConfig(f"{self._run}: the finished job's totals are gone; ask another member for its export")
         changed = changed_statistic(self._run, values)
         return Totals(dict(totals), [] if changed is None else [changed_text(changed)])
+
+    def outcome(self) -> Outcome:
+        """See `Link.outcome`."""
+        if not self._is_done:
+            return Outcome()
+        run = self._peer.home().run_path
+        figures = read_figures(run)
+        fault = result_fault(run, self.terms().charter)
+        return Outcome(fault, needs_evaluation=bool(figures.modes) and not figures.last)
 
     def final_metrics(self) -> Values:
         """See `Link.final_metrics`."""

@@ -31,8 +31,6 @@ class Terms:
         constants: the names of the frozen tensors and constant buffers, which stay as in the initial model.
         base: those of the `constants` that the initial model's file has only as hashes.
         inputs: the content of the charter's list of inputs; empty if it has none.
-        fault: once the job is done, the fields of its `result_fault`; empty if it has none.
-        lacks_verdict: whether the job is done, and no script of this member has evaluated its result.
         is_continued: whether the job begins with the model of an earlier one.
         survey_text: the charter as JSON if the job is a survey. It then has no other terms, but for `person`.
         person: in a survey, the column that the member's dataset names as its persons.
@@ -46,8 +44,6 @@ class Terms:
     constants: list[str] = field(default_factory=list)
     base: dict[str, Hashed] = field(default_factory=dict)
     inputs: str = ""
-    fault: list[str] = field(default_factory=list)
-    lacks_verdict: bool = False
     is_continued: bool = False
     survey_text: str = ""
     person: str | None = None

@@ -185,7 +185,7 @@ class Loop:
             if self._lifetime.is_closed:
                 break
             self._end_pass()
-        self._session.verify_result()
+        self._session.end.verify_result()
 
     def step(self) -> bool:
         self.steps.note_loop("steps")

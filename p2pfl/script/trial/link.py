@@ -32,6 +32,7 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.script.frameworks import has_several_ranks
 from p2pfl.script.links.link import KeepsNotes, KeepsStatistics, Link, Load, Move
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.peer_link import open_link
 from p2pfl.script.links.tensor_keys import is_personal
 from p2pfl.script.links.terms import Terms, read_terms
@@ -179,6 +180,9 @@ class TrialLink:
 
     def secure_sum(self, values: Values) -> Values:
         return self._inner.secure_sum(values)
+
+    def outcome(self) -> Outcome:
+        return self._inner.outcome()
 
     def final_metrics(self) -> Values:
         return self._inner.final_metrics()

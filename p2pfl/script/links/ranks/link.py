@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from blake3 import blake3
+from pydantic import TypeAdapter
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.tensors.raw_tensor import RawTensor, in_memory
@@ -31,6 +32,7 @@ from p2pfl.node.jobs.training.script.messages import (
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.script.links.callback_states import KeepsCallbacks
 from p2pfl.script.links.link import KeepsNotes, KeepsStatistics, Link, Load, Move, Resumable
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.ranks.group import Group
 from p2pfl.script.links.terms import Terms
 from p2pfl.script.model.weights import Parts
@@ -95,6 +97,11 @@ class RanksLink:
                         "p2pfl.fit all of the member's rows"
                     )
         return self._of_first_rank({} if self._peer is None else self._peer.secure_sum(values))
+
+    def outcome(self) -> Outcome:
+        """Return the outcome that rank 0 reads in the member's folder."""
+        fields = None if self._peer is None else asdict(self._peer.outcome())
+        return TypeAdapter(Outcome).validate_python(self._group.broadcast_json(fields))
 
     def final_metrics(self) -> Values:
         """Return the shared metrics of the final model, which rank 0 reads."""

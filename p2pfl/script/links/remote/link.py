@@ -39,6 +39,7 @@ from p2pfl.node.jobs.training.script.messages import (
 )
 from p2pfl.node.jobs.training.script.values import Values, decode_values, encode_values
 from p2pfl.script.links.link import Load, Move
+from p2pfl.script.links.outcome import Outcome
 from p2pfl.script.links.remote.wire import Message, Wire, allowed_shapes, invalid
 from p2pfl.script.links.terms import Terms
 from p2pfl.script.warning import Mistake, record_with, warn_at_script
@@ -94,11 +95,15 @@ class RemoteLink:
 
     def terms(self) -> Terms:
         """See `Link.terms`."""
-        return self._for_script(lambda: _terms_in(self._call("terms")))
+        return self._for_script(lambda: _value_in(self._call("terms"), Terms))
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`. Asking again is safe, because the peer sends only the values that it has stored."""
         return decode_values(self._for_script(lambda: self._call("secure_sum", kept=[encode_values(values)]))["kept"])
+
+    def outcome(self) -> Outcome:
+        """See `Link.outcome`."""
+        return self._for_script(lambda: _value_in(self._call("outcome"), Outcome))
 
     def final_metrics(self) -> Values:
         """See `Link.final_metrics`."""
@@ -295,7 +300,7 @@ class RemoteLink:
         """Make a connection, and bring it to where the last one was."""
         self._wire = self._connection.enter_context(self._dial())
         threading.Thread(target=self._watch, args=(self._wire,), daemon=True).start()
-        terms = _terms_in(self._call("open", value=self._job))
+        terms = _value_in(self._call("open", value=self._job), Terms)
         if self._terms is not None and terms.charter_text != self._terms.charter_text:  # A job's never changes.
             raise InvalidConfig("P2PFL_VIA now leads to another job; correct the key's command=, and start again")
         self._terms = terms
@@ -341,11 +346,11 @@ def _repeats(request: Request, earlier: Request) -> bool:
     return all(name in tensors and np.array_equal(tensors[name].data, raw.data) for name, raw in before.items())
 
 
-def _terms_in(reply: Message) -> Terms:
+def _value_in[Value](reply: Message, kind: type[Value]) -> Value:
     try:
-        return TypeAdapter(Terms).validate_python(reply.get("value"))
+        return TypeAdapter(kind).validate_python(reply.get("value"))
     except ValidationError as error:
-        raise invalid("no valid terms") from error
+        raise invalid(f"no valid {kind.__name__.lower()}") from error
 
 
 def _error_in(reply: Message) -> P2pflError:

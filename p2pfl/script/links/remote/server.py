@@ -119,6 +119,8 @@ class _Server:
                 return {"value": asdict(link.terms())}
             case "secure_sum":
                 return {"kept": [encode_values(link.secure_sum(_values_in(call)))]}
+            case "outcome":
+                return {"value": asdict(link.outcome())}
             case "final_metrics":
                 return {"kept": [encode_values(link.final_metrics())]}
             case "connect":
