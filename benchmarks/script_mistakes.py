@@ -31,7 +31,7 @@ from learning.numpy_members import HELD_OUT, HIDDEN, STATISTICS, STEPS, Learner,
 import p2pfl
 from p2pfl.core.charter import Charter
 from p2pfl.core.gain import modes_of
-from p2pfl.core.judgment import is_as_good, judge
+from p2pfl.core.held_out_check import check_result, is_as_good
 from p2pfl.core.terms.hints import HintTerms, TrialUpdate
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -287,8 +287,8 @@ class Member:
         untrained = None if self.earlier else seen.pop(0)
         modes = modes_of(result)
         best = reduce(lambda best, point: point if is_as_good(point, best, modes) else best, seen)
-        judgment = judge(result, best, modes, untrained=untrained)
-        return judgment is not None and judgment.is_rejected
+        check = check_result(result, best, modes, untrained=untrained)
+        return check is not None and check.is_rejected
 
 
 def milliseconds() -> float:

@@ -86,8 +86,8 @@ def _fetch_model(home: "Home", charter: "Charter", identity: "Identity", wait: f
         say(f"too few members name the same result: {', '.join(names) or 'nobody has answered with one'}")
         raise typer.Exit(1)
     say(f"{home.run_path}: the model of {', '.join(names)}, after {counted(result.rounds, 'round')}")
-    from p2pfl.node.jobs.training.best_average import judge_fetched  # loads torch
+    from p2pfl.node.jobs.training.best_average import check_fetched  # loads torch
 
-    if warning := judge_fetched(home):
+    if warning := check_fetched(home):
         say(f"warning: {warning}")
     say(f"next: {result_step(charter, quoted(home.path))}")

@@ -27,7 +27,7 @@ from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.jobs.training.own_result import judgment_of
+from p2pfl.node.jobs.training.own_result import check_of
 from p2pfl.node.jobs.training.participation import Figures
 from p2pfl.node.jobs.training.round_log import Facts, read_log
 from p2pfl.node.jobs.training.unfinished import may_have_average, write_unfinished
@@ -217,7 +217,7 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     run = trained.peer.home.run_path
     path = run / BEST_FILE
     monitor = trained.run.charter.training.monitor
-    if monitor and (judgment := judgment_of(read_figures(run))) and judgment.is_rejected:
+    if monitor and (check := check_of(read_figures(run))) and check.is_rejected:
         path = run / OWN_BEST_FILE  # The best over all members is the rejected result itself.
         monitor = None
     about = metadata_in(path)

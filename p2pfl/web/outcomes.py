@@ -37,7 +37,7 @@ from p2pfl.node.jobs.kind import Job, OwnJob
 from p2pfl.node.jobs.survey.files import read_lists
 from p2pfl.node.jobs.survey.job import result_warnings
 from p2pfl.node.jobs.training.contributions.statement import Statement
-from p2pfl.node.jobs.training.own_result import verdict_text
+from p2pfl.node.jobs.training.own_result import gain_text
 from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, NOT_MEASURED, metrics_content, noise_notes
 from p2pfl.studies.answer import MODEL_FILE as STUDY_MODEL_FILE
@@ -252,7 +252,7 @@ def _add_remarks(outcome: Outcome, job: JobHandle, own_job: OwnJob[Any]) -> None
     elif own_job.charter.is_script and own_job.charter.rounds and outcome.plots:
         outcome.notes.append(NOT_COMPARED)
     if (participation := job.participation()) is not None:
-        verdict = outcome.gain and verdict_text(outcome.gain)  # It has a section of its own.
+        verdict = outcome.gain and gain_text(outcome.gain)  # It has a section of its own.
         outcome.warnings += [line for line in participation.warnings if line != verdict]
         outcome.notes += [line for line in participation.notes if line != verdict]
 

@@ -66,7 +66,7 @@ ELSEWHERE = {
     "node/jobs/survey": "files run job:describe",
     "node/jobs/training": """
         average_fetcher draft_base fetch recorder run shared_metrics shared_statistics start_model unfinished
-        job:describe own_result:verdict_text
+        job:describe own_result:gain_text
     """,
     "tables": "coded_rows missing:TOTALS",
     "tables/cells": """

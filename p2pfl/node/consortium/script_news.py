@@ -1,6 +1,6 @@
 """What the members of a running job learn of each other's scripts: that one has ended, and an operator's line.
 
-A row can cause a crash, and a verdict can end a script. So nothing is told under DP, an end only while it holds up a
+A row can cause a crash, and a check can end a script. So nothing is told under DP, an end only while it holds up a
 round, and never its code or cause. `p2pfl.node.consortium.contacts` carries the messages.
 """
 

@@ -1,4 +1,4 @@
-"""The metrics on which a member's verdict on a training's result rests. They never leave the member.
+"""The metrics on which a member's check of a training's result rests. They never leave the member.
 
 They have a file of their own, because the trace loses its beginning.
 """

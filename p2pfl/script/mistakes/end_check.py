@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.gain import modes_of
-from p2pfl.core.judgment import judge
+from p2pfl.core.held_out_check import check_result
 from p2pfl.core.terms.training import TrainingTerms
 from p2pfl.core.text import counted, printable, round_text
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, are_among, excerpts_of, has_floats_named, is_telling
@@ -300,14 +300,14 @@ class EndCheck:
         initial = next((each for each, known in self._models.items() if known.kind is Kind.INITIAL), Excerpts())
         untrained = None if self._is_continued else self._metrics.get(initial)
         modes = modes_of(result, self._training.monitor, self._training.mode)
-        judgment = judge(saved, result, modes, untrained=untrained)
-        if judgment is None or judgment.is_beside_untrained:
+        check = check_result(saved, result, modes, untrained=untrained)
+        if check is None or check.is_beside_untrained:
             return None
-        if not judgment.is_rejected:
+        if not check.is_rejected:
             self._saved.is_accepted = True
             return None
         self._saved.is_wrong = True
-        gain = judgment.gain
+        gain = check.gain
         return SAVES_WORSE.format(file=file, metric=printable(gain.metric), saved=gain.after, result=gain.before)
 
     def _excerpts_in(self, sizes: Mapping[Path, int]) -> dict[Path, Excerpts]:

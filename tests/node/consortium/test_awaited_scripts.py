@@ -27,7 +27,7 @@ from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState
 from p2pfl.node.consortium.process import FAILED
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import exclusive
-from p2pfl.node.jobs.training.best_average import judge_fetched
+from p2pfl.node.jobs.training.best_average import check_fetched
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.node.jobs.training.job_steps import JobSteps
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
@@ -165,7 +165,7 @@ def test_a_fetched_model_is_not_judged_without_the_script(job, evaluates, warnin
     home.run_path.mkdir(exist_ok=True)
     save_model({"marks": np.ones((4, 3), np.float32)}, home.run_path / MODEL_FILE)
     (home.run_path / HELLO_FILE).write_bytes(encode({"own": {}, "examples": None, "evaluates": evaluates}, "hello"))
-    assert re.fullmatch(warning, judge_fetched(home))
+    assert re.fullmatch(warning, check_fetched(home))
 
 
 @pytest.mark.long

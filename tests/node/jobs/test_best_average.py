@@ -18,7 +18,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, FINISHED_FILE, MO
 from p2pfl.node.disk.script_notes import LateMetrics, write_note
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
-from p2pfl.node.jobs.training.best_average import WORSE_THAN_ALONE, OwnBest, judge_fetched
+from p2pfl.node.jobs.training.best_average import WORSE_THAN_ALONE, OwnBest, check_fetched
 from p2pfl.node.jobs.training.ending import REJECTED, carry_best
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.result_fault import result_fault
@@ -35,7 +35,7 @@ LIAR = 2
 def judged(pump, place, *, is_done=False):
     """Return a member's warnings about its last model, after a restart."""
     peer, model = pump.prepared[place], pump.model(place)
-    return OwnBest(peer).judge(model, peer.trainer.evaluate(model), is_done=is_done)
+    return OwnBest(peer).check(model, peer.trainer.evaluate(model), is_done=is_done)
 
 
 def fault_of(peer):
@@ -68,9 +68,9 @@ def test_one_lie_in_the_last_round_leaves_each_member_its_best_average(tmp_path)
         (peer.home.run_path / FINISHED_FILE).write_text(peer.started.charter)
     home = pump.prepared[1].home
     write_over(tmp_path / "initial.safetensors", home.run_path / AVERAGE_FILE, home.run_path / MODEL_FILE, {})
-    assert judge_fetched(home) == REJECTED
+    assert check_fetched(home) == REJECTED
     following = Peer.prepare(changed([peer.home for peer in pump.prepared], rounds=0)[0])
-    OwnBest(following).judge(pump.model(0), following.trainer.evaluate(pump.model(0)), is_done=True)
+    OwnBest(following).check(pump.model(0), following.trainer.evaluate(pump.model(0)), is_done=True)
     assert "the best model of the earlier jobs" in fault_of(following).problem
     assert best_of(following)["auc"] > 0.6
 
@@ -122,7 +122,7 @@ def trained(peer, accuracies):
     *earlier, last = (np.array([each], np.float32) for each in accuracies)
     for rounds, model in enumerate(earlier):
         OwnBest(peer).see(rounds, model, peer.trainer.evaluate(model))  # as after a restart
-    OwnBest(peer).judge(last, peer.trainer.evaluate(last), is_done=True)
+    OwnBest(peer).check(last, peer.trainer.evaluate(last), is_done=True)
     best = peer.home.run_path / own_best_file(peer.federation.charter.training.monitor)
     return pytest.approx(load_file(best)["model"][0])
 

@@ -60,10 +60,10 @@ def test_a_local_model_is_never_the_best_one(tmp_path):
     assert metadata_in(path)["rounds"] == "0"
 
     OwnBest(peer).see(2, vector, peer.trainer.evaluate(vector))
-    assert OwnBest(peer).judge(initial, peer.trainer.evaluate(initial), is_done=False)
+    assert OwnBest(peer).check(initial, peer.trainer.evaluate(initial), is_done=False)
     save_file(load_file(path), path, {"charter": peer.started.charter, "rounds": "2"})  # as 0.6.0 has kept it
     (peer.home.run_path / FIGURES_FILE).unlink()
-    assert not OwnBest(peer).judge(initial, peer.trainer.evaluate(initial), is_done=False)
+    assert not OwnBest(peer).check(initial, peer.trainer.evaluate(initial), is_done=False)
 
 
 @pytest.mark.parametrize("has_join", [True, False])

@@ -150,7 +150,7 @@ def test_a_failure_in_the_own_best_average_is_a_warning(tmp_path, monkeypatch):
     monkeypatch.setattr(best_average, "losses_of_rows", lambda *_: 1 / 0)
     best, model = OwnBest(peer), peer.initial.take()
     best.see(0, model, {"loss": 0.5})
-    warnings = best.judge(model, {"loss": 0.5}, is_done=True)
+    warnings = best.check(model, {"loss": 0.5}, is_done=True)
     assert warnings == ("this member's held-out data has not checked the model: division by zero",)
 
 

@@ -28,7 +28,7 @@ from p2pfl.node.disk.store import is_held
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training import shared_metrics
-from p2pfl.node.jobs.training.best_average import judge_fetched
+from p2pfl.node.jobs.training.best_average import check_fetched
 from p2pfl.node.jobs.training.ending import take_fetched
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.node.jobs.training.shared_metrics import SharedMetrics
@@ -269,7 +269,7 @@ def verify_fetching(home):
     for name in (FINAL, MODEL_FILE):
         (run / name).unlink()
     take_fetched(home, home.path / load_charter(home.charter_path).model.file)
-    assert judge_fetched(home) == ""
+    assert check_fetched(home) == ""
     assert final_evaluation(run).rounds == 2
     assert load_file(run / MODEL_FILE)["head"] == 4
 

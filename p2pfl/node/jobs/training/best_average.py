@@ -1,4 +1,4 @@
-"""Keeps the global model that was best on a member's held-out data, and notes the figures for its verdict.
+"""Keeps the global model that was best on a member's held-out data, and notes the figures for its check.
 
 Among three to eight members, neither a median nor a norm bound stops poisoning, and one false update in the last round
 can ruin the result. The member then deploys nothing, and still has its best model. This needs no message, and finds no
@@ -20,7 +20,7 @@ from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.gain import modes_of
-from p2pfl.core.judgment import Metrics, is_as_good, judge, untrained_wins
+from p2pfl.core.held_out_check import Metrics, check_result, is_as_good, untrained_wins
 from p2pfl.core.machine import Vector
 from p2pfl.core.metrics import Mode
 from p2pfl.core.terms.shared import EXAMPLES
@@ -29,7 +29,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.dp_sgd.isolated_model import without_traces
 from p2pfl.learning.loop_task import LoopTask
-from p2pfl.learning.own_judgment import Losses, losses_of_rows
+from p2pfl.learning.paired_losses import Losses, losses_of_rows
 from p2pfl.learning.task import make_model
 from p2pfl.learning.tensors.raw_tensor import RawTensor, to_safetensors
 from p2pfl.learning.tensors.tensor_codec import decode
@@ -42,9 +42,9 @@ from p2pfl.node.disk.own_figures import note_figures, read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, SET_ASIDE_FILE, own_best_file
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import link, read_bytes, replace_durably
-from p2pfl.node.jobs.training.ending import NOT_JUDGED, REJECTED, add_to_model, mark_unjudged
+from p2pfl.node.jobs.training.ending import NOT_CHECKED, REJECTED, add_to_model, mark_unchecked
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
-from p2pfl.node.jobs.training.own_result import judgment_of
+from p2pfl.node.jobs.training.own_result import check_of
 from p2pfl.node.jobs.training.script.steps import metrics_of_earlier
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
@@ -184,10 +184,10 @@ class OwnBest:
                 self._best = older
                 return
         on_its_own_rows = json.loads(metadata_in(self._path).get("metrics", "{}"))
-        if (judgment := judge(carried.metrics, on_its_own_rows, modes)) is not None and judgment.is_rejected:
+        if (check := check_result(carried.metrics, on_its_own_rows, modes)) is not None and check.is_rejected:
             link(self._path, path)
 
-    def judge(self, last: Vector, metrics: Metrics, *, is_done: bool) -> tuple[str, ...]:
+    def check(self, last: Vector, metrics: Metrics, *, is_done: bool) -> tuple[str, ...]:
         """Note the figures of the model with which the run ends, and return warnings about it, which have no figure.
 
         If the training `is_done`, and `last` is its result, that may become the best model, and is also compared with
@@ -199,7 +199,7 @@ class OwnBest:
             seen = self._measured(self.last_round + 1, last, metrics)
             is_clear, has_false_bias = self._by_rows(seen)
             self._note(seen, last=seen.metrics, is_clear=is_clear, has_false_bias=has_false_bias)
-            if (judgment := judgment_of(read_figures(self._run))) is not None and judgment.is_rejected:
+            if (check := check_of(read_figures(self._run))) is not None and check.is_rejected:
                 warnings = (REJECTED,)
             elif is_done and metrics:
                 self._keep_if_best(seen, last)
@@ -217,7 +217,7 @@ class OwnBest:
         except Exception as error:
             if not self._charter.hides_failures:
                 raise
-            self._failures = (NOT_JUDGED.format(reason=printable(str(error))),)
+            self._failures = (NOT_CHECKED.format(reason=printable(str(error))),)
 
     def _modes(self, metrics: Metrics) -> dict[str, Mode]:
         return modes_of(metrics, self._charter.training.monitor, self._charter.training.mode)
@@ -289,8 +289,8 @@ class OwnBest:
         if result.losses is not None and alone.losses is not None:  # They ignore that its bias suits this member.
             return result.losses.are_clearly_above(alone.losses)
         untrained = read_figures(self._run).untrained
-        judgment = judge(result.metrics, alone.metrics, self._modes(result.metrics), untrained=untrained)
-        return judgment is not None and judgment.is_rejected
+        check = check_result(result.metrics, alone.metrics, self._modes(result.metrics), untrained=untrained)
+        return check is not None and check.is_rejected
 
     def _trained_alone(self) -> _Seen | None:
         """Return a model trained on this member's data alone; None if that is too costly, or diverges.
@@ -326,7 +326,7 @@ def _match_fetched(peer: Peer) -> str:
     evaluated, warnings = SharedMetrics(peer).end_fetched()
     if evaluated is None:
         missed = "its script missed the end, and this peer has no shared metrics of that model"
-        return mark_unjudged(peer.home, "; ".join((missed, *warnings)))
+        return mark_unchecked(peer.home, "; ".join((missed, *warnings)))
     warning = "; ".join(warnings)
     load_model(path, peer.trainer.model)
     assign(peer.trainer.model, evaluated)
@@ -334,7 +334,7 @@ def _match_fetched(peer: Peer) -> str:
     return warning
 
 
-def judge_fetched(home: Home, signer: Signer | None = None) -> str:
+def check_fetched(home: Home, signer: Signer | None = None) -> str:
     """Judge the final model that a member has fetched from the others, because it missed the end of the training.
 
     The model is treated like a last average, so its file may get a warning. Returns that warning, or an empty text.
@@ -348,11 +348,11 @@ def judge_fetched(home: Home, signer: Signer | None = None) -> str:
             return _match_fetched(Peer.prepare(home, signer=signer, trains=False))
         if (hello := home.run_path / HELLO_FILE).exists():  # Only the script could evaluate, and none is connected.
             evaluates = decode(read_bytes(hello, "what the script has told"))["evaluates"]
-            return mark_unjudged(home, "its script missed the end; evaluate the model yourself") if evaluates else ""
+            return mark_unchecked(home, "its script missed the end; evaluate the model yourself") if evaluates else ""
         peer = Peer.prepare(home, signer=signer, trains=False)
         load_model(path, peer.trainer.model)
         fetched = flatten(peer.trainer.model)
-        warning = "; ".join(OwnBest(peer).judge(fetched, peer.trainer.evaluate(fetched), is_done=True))
+        warning = "; ".join(OwnBest(peer).check(fetched, peer.trainer.evaluate(fetched), is_done=True))
     except P2pflError as error:
-        return mark_unjudged(home, str(error))
+        return mark_unchecked(home, str(error))
     return add_to_model(home, warning) if warning else ""

@@ -25,9 +25,9 @@ from p2pfl.node.disk.store import link, make_folder
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.warnings_file import read_warnings
 
-NOT_JUDGED = "this member's held-out data has not checked the model: {reason}"
+NOT_CHECKED = "this member's held-out data has not checked the model: {reason}"
 REJECTED = "this member's held-out data rejects this model; p2pfl export --best writes the best one that it has seen"
-_VERDICT_KEYS = ("warning", "best_rounds")
+_CHECK_KEYS = ("warning", "best_rounds")
 
 
 class NoAverage(RoundFailed):
@@ -71,20 +71,20 @@ def result_warnings(run: Path) -> list[str]:
 
 
 def take_fetched(home: Home, initial: Path) -> None:
-    """Make the fetched average this member's model, and drop the verdict on its previous model.
+    """Make the fetched average this member's model, and drop the check of its previous model.
 
     Tensors that are not averaged come from the model that the member saved when it stopped, or else from `initial`.
     """
     model = home.run_path / MODEL_FILE
     base = model if model.exists() else initial
-    metadata = {key: value for key, value in metadata_in(base).items() if key not in _VERDICT_KEYS}
+    metadata = {key: value for key, value in metadata_in(base).items() if key not in _CHECK_KEYS}
     write_over(base, update=home.run_path / AVERAGE_FILE, target=model, metadata=metadata)
 
 
-def mark_unjudged(home: Home, reason: str) -> str:
+def mark_unchecked(home: Home, reason: str) -> str:
     """Write into this member's model that its own data has not checked it, and return that warning."""
     note_figures(home.run_path, last={})
-    return add_to_model(home, NOT_JUDGED.format(reason=reason))
+    return add_to_model(home, NOT_CHECKED.format(reason=reason))
 
 
 def add_to_model(home: Home, warning: str) -> str:

@@ -327,13 +327,13 @@ class Training(Kind[Charter]):
         _carry_over(job, home, signer, with_layers=reads_data)
         ending.take_fetched(home, job.files / job.charter.model.file)
         if reads_data:
-            from p2pfl.node.jobs.training.best_average import judge_fetched  # noqa: PLC0415 - loads torch
+            from p2pfl.node.jobs.training.best_average import check_fetched  # noqa: PLC0415 - loads torch
 
             if job.charter.training.traits.shares_a_part and (layers := personal_layers.last_layers(home, signer)):
                 personal_layers.put_layers(job.charter, layers, home.run_path / MODEL_FILE)
-            judge_fetched(home, signer)
+            check_fetched(home, signer)
         else:
-            ending.mark_unjudged(home, "the process for that has failed; compare models with p2pfl evaluate")
+            ending.mark_unchecked(home, "the process for that has failed; compare models with p2pfl evaluate")
         ending.end_trace_of_fetched(home, result.rounds)
         begin_log(home.run_path, job.charter, job.member)  # so that the others' counts show
         return _published(job, result)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.gain import Gain, gain_of, modes_of
-from p2pfl.core.judgment import MUCH, Judgment, has_improved, judge
+from p2pfl.core.held_out_check import MUCH, HeldOutCheck, check_result, has_improved
 from p2pfl.core.metrics import Mode, usual_mode
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
@@ -51,16 +51,16 @@ class Remark(NamedTuple):
     is_warning: bool
 
 
-def judgment_of(figures: OwnFigures) -> Judgment | None:
-    """Return the verdict on the model with which a run has ended; None if that was not evaluated."""
+def check_of(figures: OwnFigures) -> HeldOutCheck | None:
+    """Return the check of the model with which a run has ended; None if that was not evaluated."""
     modes: Mapping[str, Mode] = {"loss": "min"} if figures.has_false_bias else figures.modes
-    return judge(figures.last, figures.best, modes, untrained=figures.untrained, is_clear=figures.is_clear)
+    return check_result(figures.last, figures.best, modes, untrained=figures.untrained, is_clear=figures.is_clear)
 
 
-def decline_text(judgment: Judgment, figures: OwnFigures) -> str:
+def decline_text(check: HeldOutCheck, figures: OwnFigures) -> str:
     """Return the figures of a result, and of the better model that it was compared with."""
-    gain = judgment.gain
-    if judgment.is_beside_untrained or figures.best_rounds == 0:
+    gain = check.gain
+    if check.is_beside_untrained or figures.best_rounds == 0:
         better = "the initial model"
     elif figures.best_rounds is None:
         better = "the best model of the earlier jobs"
@@ -79,8 +79,8 @@ def remark_on_result(run: Path, *, had_far_averages: bool) -> Remark | None:
     far beyond this member's own updates, tells it from one that has only learned little.
     """
     figures = read_figures(run)
-    judgment = judgment_of(figures)
-    if judgment is not None and judgment.is_rejected:
+    check = check_of(figures)
+    if check is not None and check.is_rejected:
         return None
     untrained, last = figures.untrained, figures.last
     main = gain_of(untrained, last, figures.modes)
@@ -88,15 +88,15 @@ def remark_on_result(run: Path, *, had_far_averages: bool) -> Remark | None:
         change = f"this member's held-out {printable(main.metric)} went from {main.before:.4g} to {main.after:.4g}"
         advice = _AFTER_FAR_AVERAGES if had_far_averages else _AFTER_NO_GAIN
         return Remark(f"the model is little or no better than the initial one; {change}; {advice}", had_far_averages)
-    if judgment is None:
+    if check is None:
         return None
-    if judgment.gain.outcome == "loses" and not judgment.is_beside_untrained:
-        return Remark(f"{decline_text(judgment, figures)}; p2pfl export --best writes that model", is_warning=False)
+    if check.gain.outcome == "loses" and not check.is_beside_untrained:
+        return Remark(f"{decline_text(check, figures)}; p2pfl export --best writes that model", is_warning=False)
     loss = gain_of({"loss": figures.lowest_loss or math.nan}, last, {"loss": "min"})
-    if judgment.gain.metric != "loss" and loss is not None and loss.size < -OVERCONFIDENT:
+    if check.gain.metric != "loss" and loss is not None and loss.size < -OVERCONFIDENT:
         return Remark(
             f"this member's held-out loss rose from {loss.before:.4g} to {loss.after:.4g} while its "
-            f"{printable(judgment.gain.metric)} held; the model is overconfident, so calibrate its probabilities",
+            f"{printable(check.gain.metric)} held; the model is overconfident, so calibrate its probabilities",
             is_warning=False,
         )
     return None
@@ -161,7 +161,7 @@ def comparisons(run: Path, rounds: int | None = None) -> list[Remark]:
         return []
     remarks = []
     if baseline is not None and baseline.gain is not None:
-        remarks.append(Remark(verdict_text(baseline.gain), is_warning=baseline.gain.outcome == "loses"))
+        remarks.append(Remark(gain_text(baseline.gain), is_warning=baseline.gain.outcome == "loses"))
         if (run / BATCH_NORM_FOLDER).exists():
             remarks.append(Remark(_WHICH_STATISTICS, is_warning=False))
     if str(final) in behind:
@@ -170,11 +170,11 @@ def comparisons(run: Path, rounds: int | None = None) -> list[Remark]:
 
 
 def lacks_baseline(run: Path) -> bool:
-    """Return whether `p2pfl run --alone` would give a verdict that the job does not have yet."""
+    """Return whether `p2pfl run --alone` would give a comparison that the job does not have yet."""
     return bool(read_figures(run).modes) and read_baseline(run) is None
 
 
-def verdict_text(gain: Gain) -> str:
+def gain_text(gain: Gain) -> str:
     """Return the line on what the job's model gains over training alone."""
     return f"with the job's model, this member {gain.text()}"
 

@@ -13,7 +13,7 @@ from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.shared_values import final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.jobs.training.own_result import decline_text, judgment_of
+from p2pfl.node.jobs.training.own_result import check_of, decline_text
 from p2pfl.node.jobs.training.participation import participation_in
 
 FEW_AVERAGES = Mistake(
@@ -48,10 +48,10 @@ def result_fault(run: Path, charter: Charter) -> Mistake | None:
         return None
     figures = read_figures(run)
     has_stops = (run / STOPS_FILE).exists()  # Only a script's run has that file.
-    judgment = judgment_of(figures) if has_stops or figures.is_judged else None
-    if judgment is not None and judgment.is_rejected:  # First, so that allowing another kind does not hide it.
-        worse = WORSE if may_have_classes(judgment.gain.metric) else WORSE_WITHOUT_CLASSES
-        return worse.format(decline=decline_text(judgment, figures))
+    check = check_of(figures) if has_stops or figures.is_judged else None
+    if check is not None and check.is_rejected:  # First, so that allowing another kind does not hide it.
+        worse = WORSE if may_have_classes(check.gain.metric) else WORSE_WITHOUT_CLASSES
+        return worse.format(decline=decline_text(check, figures))
     return _lack_of_training(run, charter, continues=figures.continues) if has_stops else None
 
 

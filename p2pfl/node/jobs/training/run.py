@@ -436,7 +436,7 @@ class _Run:
                 best.see(*measured)  # No round has begun with the last average, and the result may be another.
         metrics = metrics_after(self.latest.rounds, self.peer.trainer, self.latest.vector)
         self.recorder.record(Evaluated(self.latest.rounds, metrics))
-        return () if best is None else best.judge(self.latest.vector, metrics, is_done=is_done)
+        return () if best is None else best.check(self.latest.vector, metrics, is_done=is_done)
 
     def _save_model(self, warning: str) -> None:
         """Write the last model into the run folder. `warning` may be empty."""

@@ -61,7 +61,7 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
             if its_home and trained_rounds(earlier, first):
                 step = f"name {earlier} instead, which has the model of an earlier version of the charter"
         raise InvalidConfig(f"{run}: no training round gave this member an average; {step}")
-    remarks.append(_held_out_verdict(run))
+    remarks.append(_held_out_remark(run))
     if (run / BEST_FILE).exists():
         remarks.append("p2pfl export --unfinished --best takes the best evaluated model")
     base = run / MODEL_FILE
@@ -80,7 +80,7 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
     return run / UNFINISHED_FILE
 
 
-def _held_out_verdict(run: Path) -> str:
+def _held_out_remark(run: Path) -> str:
     """Return what is known of the last average's quality. A peer that stops records only a rejection."""
     at_stop = metadata_in(run / MODEL_FILE)
     unjudged = "it was not judged as a final model on this member's held-out data"

@@ -13,7 +13,7 @@ from p2pfl.core.text import counted
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
-from p2pfl.node.jobs.training.own_result import verdict_text
+from p2pfl.node.jobs.training.own_result import gain_text
 from p2pfl.node.jobs.training.script.messages import Evaluated
 from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, local_only, monitor_doubts, table_of
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
@@ -103,7 +103,7 @@ def _other_data(own: Comparison) -> str:
 
 def _keep(run: Path, baseline: LocalBaseline) -> list[str]:
     """Leave the baseline with the job, and return its verdict."""
-    lines = [] if baseline.gain is None else [verdict_text(baseline.gain)]
+    lines = [] if baseline.gain is None else [gain_text(baseline.gain)]
     try:
         write_baseline(run, baseline)
     except InvalidConfig as error:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from p2pfl.core.judgment import LOST_SHARE
+from p2pfl.core.held_out_check import LOST_SHARE
 from p2pfl.learning.evaluation import are_classes, forward
 from p2pfl.learning.task import Examples, Task
 from p2pfl.learning.trainers.validation_curve import FEWEST_BLOCKS, FITTED, PLAIN, TIE, ValidationCurve

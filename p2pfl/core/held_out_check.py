@@ -1,4 +1,4 @@
-"""The verdict of a member's held-out data on a training's result. It chooses no model, and never leaves the member.
+"""The check of a training's result by a member's held-out data. It never leaves the member.
 
 A result is rejected if its main metric is worse than that of the best global model, both clearly and by much.
 `benchmarks/script_mistakes.py` counts whom the thresholds reject, and whom they miss.
@@ -37,8 +37,8 @@ LEAST_GAIN = 0.05
 
 
 @dataclass(frozen=True)
-class Judgment:
-    """The verdict on a result.
+class HeldOutCheck:
+    """What the held-out check has found.
 
     Attributes:
         gain: the main metric, from the model that the result is compared with to the result.
@@ -50,15 +50,15 @@ class Judgment:
     is_beside_untrained: bool
 
 
-def judge(
+def check_result(
     result: Metrics,
     best: Metrics,
     modes: Mapping[str, Mode],
     *,
     untrained: Metrics | None = None,
     is_clear: bool | None = None,
-) -> Judgment | None:
-    """Return the verdict on a result; None if no metric can be judged.
+) -> HeldOutCheck | None:
+    """Check a result; None if no metric can be judged.
 
     Args:
         result: its metrics.
@@ -82,7 +82,7 @@ def judge(
         is_clear = gain.examples is None or gain.outcome == "loses"
     is_far = _lost_points(gain) > MUCH.points and (gain.examples or 0) >= ENOUGH_EXAMPLES
     is_rejected = is_far or (is_clear and _is_much_worse(gain, untrained))
-    return Judgment(gain, is_rejected, is_beside_untrained)
+    return HeldOutCheck(gain, is_rejected, is_beside_untrained)
 
 
 def is_as_good(model: Metrics, other: Metrics, modes: Mapping[str, Mode]) -> bool:

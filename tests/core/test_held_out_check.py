@@ -1,17 +1,17 @@
-"""The verdict on a result, from its metrics and those of the best and the untrained model."""
+"""The check of a result, from its metrics and those of the best and the untrained model."""
 
 import math
 
 import pytest
 
 from p2pfl.core.gain import modes_of
-from p2pfl.core.judgment import judge
+from p2pfl.core.held_out_check import check_result
 
 
 def is_rejected(result, best=None, untrained=None, examples=None, **options):
     result = result if examples is None else result | {"examples": examples}
-    judgment = judge(result, best or {}, modes_of(result), untrained=untrained, **options)
-    return judgment is not None and judgment.is_rejected
+    check = check_result(result, best or {}, modes_of(result), untrained=untrained, **options)
+    return check is not None and check.is_rejected
 
 
 @pytest.mark.parametrize(
