@@ -20,6 +20,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Evaluated,
 )
 from p2pfl.script.callbacks.evaluation import default_evaluate, plain_metrics
+from p2pfl.script.callbacks.hugging_face_rounds import RoundEnds
 from p2pfl.script.callbacks.rounds import TrainerRounds
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.stops import ScriptStopped
@@ -87,6 +88,30 @@ def test_a_tensor_that_is_renamed_during_the_training_is_named():
         prune.l1_unstructured(model, "weight", 0.5)
         with pytest.raises(InvalidConfig, match="lost its tensor weight"):
             rounds.next_round(0.5)
+
+
+def test_a_round_ends_after_its_steps_with_their_mean_loss_whenever_the_trainer_logs():
+    class SilentTrainer:
+        accelerator = SimpleNamespace(gather=lambda each: each)
+        args = SimpleNamespace(save_strategy="no", eval_strategy="no")
+        control = SimpleNamespace(should_save=False, should_evaluate=False)
+
+        def _maybe_log_save_evaluate(self, tr_loss, should_log):
+            if should_log:
+                tr_loss -= tr_loss
+
+    model, trainer, running_sum = nn.Linear(2, 2), SilentTrainer(), torch.tensor(0.0)
+    with StandIn(model, 2).as_peer() as peer:
+        rounds = TrainerRounds("bank", model, [], 6, {})
+        ends = RoundEnds(rounds, trainer)
+        for loss in (1, 2, 3, 4, 5, 6):
+            model.bias.data += 1
+            running_sum += loss
+            rounds.steps.count()
+            ends.steps += 1
+            trainer._maybe_log_save_evaluate(running_sum, should_log=loss in (2, 4))
+        rounds.finish()
+    assert [answer["loss"] for answer in peer.answers] == [2, 5]
 
 
 def test_metrics_lose_the_name_of_their_stage():
@@ -401,6 +426,44 @@ def test_hugging_faces_best_checkpoint_on_a_graph_is_the_result(transformers, tm
         peer.numbers = list(numbers)
         trainer.train()
     assert_same(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"), peer.tensors)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["renamed", "silent"])
+def test_hugging_face_ends_its_rounds_whatever_it_logs(transformers, tmp_path, way):
+    def losses_with(log):
+        trainer = trainer_of(transformers, tmp_path, [p2pfl.HuggingFaceCallback("bank")], save_strategy="no")
+        plain = trainer.log
+        trainer.log = lambda logs, *_: log(plain, logs)
+        with StandIn(Regression(), 4, halved).as_peer() as peer:
+            trainer.train()
+        return [answer["loss"] for answer in peer.answers], trainer.state.log_history
+
+    ways = {"renamed": lambda plain, logs: plain({"stage1_loss": logs.get("loss", 0)}), "silent": lambda *_: None}
+    usual, history = losses_with(lambda plain, logs: plain(logs))
+    assert usual[0] == pytest.approx(next(log["loss"] for log in history if "loss" in log), abs=1e-4)
+    assert losses_with(ways[way])[0] == usual
+
+
+@pytest.mark.long
+def test_hugging_face_refuses_a_model_that_is_no_module(transformers):
+    with pytest.raises(InvalidConfig, match=r"a SimpleNamespace, which is no torch\.nn\.Module"):
+        p2pfl.HuggingFaceCallback("bank").on_train_begin(None, None, None, model=SimpleNamespace())
+
+
+@pytest.mark.long
+def test_the_warning_on_load_best_model_at_end_names_the_monitor(transformers, tmp_path):
+    def train(**training):
+        settings = {"save_steps": 1, "load_best_model_at_end": True, "metric_for_best_model": "eval_loss"}
+        trainer = trainer_of(
+            transformers, tmp_path / str(len(training)), [p2pfl.HuggingFaceCallback("bank")], **settings
+        )
+        with StandIn(Regression(), 2, halved).as_peer(**training):
+            trainer.train()
+
+    with pytest.warns(UserWarning, match=r"--set training\.monitor=loss --set training\.monitor_mode=min"):
+        train()
+    train(monitor="loss")  # A warning would be an error.
 
 
 @pytest.mark.long

@@ -3,8 +3,7 @@
 `TrainerRounds` divides the trainer's steps among the federation's rounds. This file connects it to the trainer's hooks:
 
     on_train_begin    joins the federation
-    on_step_end       counts the step, and makes the trainer log after the last step of a round
-    on_log            gets the loss, sends the model, and waits until the members' average is in it
+    on_step_end       counts the step; after a round's last one, `RoundEnds` then exchanges the model for the average
     on_train_end      gives the model the last average; `_AfterAll` then leaves the federation
 
 Each hook gets the trainer's model, optimizer and data loader as keyword arguments, here `**parts`.
@@ -45,6 +44,7 @@ from p2pfl.script.callbacks.hugging_face_checkpoints import (
     stateful_parts,
     stateless_callbacks,
 )
+from p2pfl.script.callbacks.hugging_face_rounds import RoundEnds
 from p2pfl.script.callbacks.hugging_face_short_step import filling_short_step
 from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
@@ -53,6 +53,7 @@ from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.model.weights import Evaluate
 from p2pfl.script.optimizers.state import unfreeze_again
 from p2pfl.script.role import trial_output
+from p2pfl.script.session import Session
 from p2pfl.script.sharing.metric_kinds import CountedExamples, weighted_mean
 from p2pfl.script.sharing.torch_metrics import is_metric
 from p2pfl.script.warning import Mistake, warn
@@ -61,6 +62,13 @@ OLDEST = "4.52.1"
 """Earlier ones do not count the short last step of an epoch, so a restart would change the result."""
 _NO_METRICS = ("_runtime", "_per_second", "_preparation_time", "epoch", "num_input_tokens_seen")
 """The endings of what `Trainer.evaluate` returns beside metrics."""
+_BEST_MODEL_IGNORED = Mistake(
+    "best-model-ignored",
+    "the model ends with the last average, in spite of load_best_model_at_end",
+    "to end with the best global model, run the trial or propose the job with --set training.monitor={monitor} "
+    "--set training.monitor_mode={mode}",
+    caller="p2pfl",
+)
 
 
 class HuggingFaceCallback(TrainerCallback):
@@ -84,9 +92,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._options = options
         self.metrics: dict[str, Any] = {}
         self._rounds: TrainerRounds
-        self._logged_losses: list[float] = []
-        """The loss of each logged step of this round. A log has the mean of its steps, which is repeated for each."""
-        self._steps_since_log = 0
+        self._round_ends: RoundEnds
         self._has_restarted = False
         self._interrupted_epoch = ExitStack()
         self._has_begun_after_last_round = False
@@ -98,6 +104,7 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Join, and wait for the first round's model."""
         verify_version("transformers", __version__, OLDEST)
+        _verify_model(parts["model"])
         _verify_settings(args, state)
         optimizer = parts["optimizer"]
         keep = [optimizer, parts["lr_scheduler"], getattr(optimizer, "scaler", None)]
@@ -108,6 +115,11 @@ class HuggingFaceCallback(TrainerCallback):
         options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
         options["tokenizer"] = parts.get("processing_class") or getattr(trainer.data_collator, "tokenizer", None)
         in_epoch = _steps_per_epoch(parts["train_dataloader"], args)
+
+        def before_start(session: Session) -> None:
+            _warn_of_best_model(args, session)
+            renew_references(session, trainer)
+
         self._rounds = TrainerRounds(
             self._folder,
             parts["model"],
@@ -115,14 +127,13 @@ class HuggingFaceCallback(TrainerCallback):
             state.max_steps,
             options,
             steps_in_epoch=in_epoch,
-            before_start=lambda session: renew_references(session, trainer),
+            before_start=before_start,
         )
         # A new list, because the trainer is iterating over the old one.
         handler.callbacks = [_BeforeAll(), *_scripts_callbacks(handler), _AfterAll(self._rounds, trainer)]
         args.output_dir = str(trial_output() or self._rounds.unshared_folder(str(args.output_dir)))
         self._rounds.restore(stateful_parts(trainer), checkpoints_of(trainer), stateless_callbacks(trainer))
-        self._logged_losses = []
-        self._steps_since_log = 0
+        self._round_ends = RoundEnds(self._rounds, trainer)
         self._has_restarted = self._rounds.steps.done > 0
         if self._has_restarted:
             _go_to_step(self._rounds.steps.done, trainer, parts["train_dataloader"])
@@ -131,34 +142,15 @@ class HuggingFaceCallback(TrainerCallback):
         control.should_training_stop = self._rounds.is_finished
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
-        """Count the step. At the end of a round ask for a log, since only that tells a callback the loss."""
+        """Count the step. The trainer logs at the end of each round."""
         if self._has_restarted and (steps_per_epoch := _steps_per_epoch(parts["train_dataloader"], args)):
             state.epoch = state.global_step / steps_per_epoch  # The trainer counts from its own start.
         self._rounds.steps.count()
-        self._steps_since_log += 1
+        self._round_ends.steps += 1
         if self._rounds.steps.is_round_due():
             control.should_log = True
         if self._has_begun_after_last_round:
             control.should_save = False
-
-    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
-        """Note the loss. If the round's steps are done, exchange the trained model for the members' average.
-
-        The trainer evaluates and saves after it logs, so its metrics and checkpoints are those of the average.
-        """
-        del state
-        if "loss" not in parts["logs"] or not self._steps_since_log:
-            return
-        self._logged_losses += [float(parts["logs"]["loss"])] * self._steps_since_log
-        self._steps_since_log = 0
-        if self._rounds.steps.is_round_due():
-            loss = sum(self._logged_losses) / len(self._logged_losses)
-            self._logged_losses = []
-            self._rounds.next_round(loss)
-            if self._rounds.is_finished:  # After missed rounds or early stopping, the trainer does not expect the end.
-                control.should_training_stop = True
-                control.should_save |= args.save_strategy == "steps"
-                control.should_evaluate |= args.eval_strategy == "steps" and args.metric_for_best_model is not None
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         """Stop skipping batches: `_go_to_step` has set that for the epoch of the restart only."""
@@ -172,6 +164,7 @@ class HuggingFaceCallback(TrainerCallback):
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Give the model the last average."""
         del control
+        self._round_ends.remove()
         has_loaded_best = bool(args.load_best_model_at_end) and state.best_model_checkpoint is not None
         self._rounds.take_last_average(has_loaded_checkpoint=has_loaded_best)
         self.metrics = self._rounds.metrics
@@ -321,20 +314,27 @@ def _unnoticed(trainer: Any) -> Iterator[None]:
         del trainer.state.log_history[logs:]
 
 
+def _verify_model(model: Any) -> None:
+    if not isinstance(model, torch.nn.Module):
+        raise InvalidConfig(
+            f"this trainer gives HuggingFaceCallback a {type(model).__name__}, which is no torch.nn.Module; train the "
+            "module inside it with a plain transformers.Trainer, or in a loop of your own with p2pfl.join"
+        )
+
+
 def _verify_settings(args: TrainingArguments, state: TrainerState) -> None:
     if args.deepspeed:
         raise InvalidConfig("DeepSpeed steps its own copy of the weights, which no average reaches; use FSDP 2")
     if state.global_step:
         raise InvalidConfig("p2pfl itself goes on where the training was; call train() without resume_from_checkpoint")
-    if args.load_best_model_at_end:
-        warn(
-            Mistake(
-                "best-model-ignored",
-                "the model ends with the last average, in spite of load_best_model_at_end",
-                "",
-                caller="p2pfl",
-            )
-        )
+
+
+def _warn_of_best_model(args: TrainingArguments, session: Session) -> None:
+    if not args.load_best_model_at_end or session.training.monitor is not None:
+        return
+    name = args.metric_for_best_model or "loss"
+    (monitor,) = plain_metrics({name: 0.0})
+    warn(_BEST_MODEL_IGNORED.format(monitor=monitor, mode="max" if args.greater_is_better else "min"))
 
 
 def _due_after_step(args: TrainingArguments, state: TrainerState, steps_per_epoch: int | None) -> TrainerControl:
