@@ -16,6 +16,7 @@ from p2pfl.core.fitted_noise import fitted_budget
 from p2pfl.core.privacy import Budget
 from p2pfl.core.privacy_account import Charge, epsilon_spent
 from p2pfl.core.script_pack import ScriptTerms
+from p2pfl.core.step_capacity import with_overflow
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
     LARGE,
@@ -264,7 +265,9 @@ class Charter(BaseCharter):
         if self.is_evaluation:
             return ExampleBudget.of(terms, self.training, HELD_OUT_CELLS)
         budget = ExampleBudget.of(terms, self.training, self.model.parameters)
-        return budget if self.training.steps_max is None else fitted_budget(budget, self.training.most_steps)
+        if self.training.steps_max is not None:
+            budget = fitted_budget(budget, self.training.most_steps)
+        return with_overflow(budget, self.training.most_steps)
 
     @property
     def hides_examples(self) -> bool:

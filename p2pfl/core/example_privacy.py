@@ -91,6 +91,7 @@ class ExampleBudget:
         values: the length of the gradient.
         count_deviation: the standard deviation of the noise in the number of examples; None if that number is public.
         max_order: the highest order at which the divergences hold; see `p2pfl.core.fitted_noise`.
+        overflow: what each step takes of delta for having a capacity; 0 if it has none. See `p2pfl.core.step_capacity`.
     """
 
     noise: float
@@ -101,6 +102,7 @@ class ExampleBudget:
     values: int
     count_deviation: float | None = None
     max_order: int = ORDERS[-1]
+    overflow: float = 0.0
 
     @classmethod
     def of(cls, terms: ExampleTerms, training: TrainingTerms, values: int) -> ExampleBudget:
@@ -135,7 +137,7 @@ class ExampleBudget:
         # Each drawn value is within `SAMPLING_ERROR` of the exact noise in total variation. These distances add up, and
         # a distance d adds (1 + e^epsilon) d to delta. What is left of delta is for the exact noise.
         sampling_delta = (1.0 + math.exp(self.epsilon)) * noise_values * SAMPLING_ERROR
-        delta = self.delta - sampling_delta
+        delta = self.delta - sampling_delta - steps * self.overflow
         if delta <= 0:
             return math.inf
         divergences = zip(ORDERS, self.divergences(steps), strict=True)

@@ -8,6 +8,9 @@ they are (limit, delta)-differentially private.
 
 The order must not depend on results, so it follows from the limit alone. The first job depends on no result either, so
 an empty account takes any one job whose own epsilon fits.
+
+A training's divergences hold unless one of its steps overflows (`p2pfl.core.step_capacity`). A fixed part of delta is
+set aside for that.
 """
 
 import math
@@ -19,6 +22,11 @@ from p2pfl.core.verdict import SAFE_DELTA
 
 CHARGED_ORDERS = (2, 3, 4, 5, 6, 8, 10, 12, 16, 24, 32, 48, 64, 128, 256)
 """The orders that an account can have. A record has all, because the operator may change the limit."""
+MAX_OVERFLOW = 2.0**-60
+"""The largest probability that any step of one training overflows. It is below a thousandth of the least delta."""
+MAX_TRAININGS = 2**16
+"""An account takes no more, so that what it sets aside for their overflows is known in advance."""
+_DELTA = SAFE_DELTA - MAX_TRAININGS * MAX_OVERFLOW
 _ROUNDING = 1 + 1e-9
 
 
@@ -39,7 +47,7 @@ def order_for(limit_epsilon: float) -> int:
     return max(CHARGED_ORDERS, key=lambda order: (limit_epsilon - conversion_cost(order, SAFE_DELTA)) / order)
 
 
-def best_epsilon(divergences: Mapping[int, float], delta: float = SAFE_DELTA) -> float:
+def best_epsilon(divergences: Mapping[int, float], delta: float = _DELTA) -> float:
     """Return the least epsilon that follows from these divergences, by order; infinite if there are none."""
     epsilons = (divergence + conversion_cost(order, delta) for order, divergence in divergences.items())
     return max(0.0, min(epsilons, default=math.inf))
@@ -119,8 +127,10 @@ class Account:
         composed = [charge for charge in self.charges if charge.divergences]
         if not composed:
             return plain
+        if sum(charge.rho is None for charge in composed) > MAX_TRAININGS:
+            return math.inf
         order = self.order
-        allowed = self._rest - conversion_cost(order, SAFE_DELTA)
+        allowed = self._rest - conversion_cost(order, _DELTA)
         divergence = sum(charge.divergences.get(order, math.inf) for charge in composed)
         share = divergence / allowed if allowed > 0 else math.inf
         if len(composed) == 1 and self._rest > 0:

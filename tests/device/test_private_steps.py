@@ -12,7 +12,7 @@ from torch.nn.functional import batch_norm, cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
 from p2pfl.learning.dp_sgd import example_gradients
-from p2pfl.learning.dp_sgd.batch_width import batch_width
+from p2pfl.learning.dp_sgd.batch_width import Load, batch_width
 from p2pfl.learning.dp_sgd.clipped_sum import ClippedSum
 from p2pfl.learning.dp_sgd.factors import Factors
 from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel
@@ -181,7 +181,7 @@ def test_a_batch_is_as_wide_as_what_it_holds_at_a_time_fits_into_the_memory(monk
         monkeypatch.setattr(torch.simulated, "get_device_properties", lambda _: memory, raising=False)
         model = Long(4, 4).to(DEVICE)
         blank = TOKENS[:1].to(DEVICE), LABELS[:1].to(DEVICE)
-        return batch_width(IsolatedModel(model, list(model.parameters()), cross_entropy), blank, 128, DEVICE)
+        return batch_width(IsolatedModel(model, list(model.parameters()), cross_entropy), blank, Load(128), DEVICE)
 
     assert (width(4), width(100), width(400)) == (1, 12, 49)
 

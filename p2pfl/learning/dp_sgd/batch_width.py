@@ -10,7 +10,7 @@ import warnings
 import weakref
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -31,7 +31,7 @@ _BYTES_OF_TRAINED = 28
 """Beside a trained value itself: its two sums, its noise, its gradient, and Adam's moments."""
 _UNKNOWN_MEMORY = 4 << 30
 """For a device that does not tell its own, as Apple's GPUs share the CPU's."""
-_MAX_WIDTH = 1024
+_MAX_WIDTH = 2048
 _PLACES_PER_EXAMPLE = 4
 """With more places than examples, fewer draw the same one, which saves calls."""
 _VALUES_PER_OPERATION = 30_000
@@ -47,6 +47,31 @@ _EXACT_PRODUCT = 3
 _ACCELERATION = 1000
 """How many times more values another device computes in the time of a call. On an H200, a call of BERT under `vmap`
 takes as long as about a hundred of its rows."""
+
+
+class Load(NamedTuple):
+    """What is known of a step's examples without looking at them.
+
+    Attributes:
+        expected: about how many there are.
+        capacity: among how many places they draw different ones; None if each draws its place independently.
+        may_differ: whether they may have several shapes, each of which needs batches of its own.
+    """
+
+    expected: int
+    capacity: int | None = None
+    may_differ: bool = False
+
+    def batches(self, width: int) -> float:
+        """Return about how many batches they need if all have one shape: the most that draw one place."""
+        mean = self.expected / width
+        most = math.inf if self.capacity is None else math.ceil(self.capacity / width)
+        variance = mean * max(0, 1 - mean / most)
+        return min(most, mean + math.sqrt(2 * variance * math.log(width)))
+
+    def fitted(self, width: int) -> int:
+        """Return the least width at which the capacity needs no more batches than at this one."""
+        return width if self.capacity is None else math.ceil(self.capacity / math.ceil(self.capacity / width))
 
 
 class _Work(TorchDispatchMode):
@@ -84,8 +109,8 @@ class _Work(TorchDispatchMode):
         self._bytes -= size
 
 
-def batch_width(model: IsolatedModel, blank: Example, expected: int, device: torch.device) -> int:
-    """Return the fastest width for steps of about `expected` examples; 1 if `vmap` cannot compute the model."""
+def batch_width(model: IsolatedModel, blank: Example, load: Load, device: torch.device) -> int:
+    """Return the fastest width for such steps; 1 if `vmap` cannot compute the model."""
     work = _Work()
     before = _generator_states()
     try:
@@ -104,21 +129,22 @@ def batch_width(model: IsolatedModel, blank: Example, expected: int, device: tor
     factored = sum(slopes.shape[2] * inputs.shape[2] for slopes, inputs in factors)
     product = sum(2 * slopes.numel() * inputs.shape[2] for slopes, inputs in factors) / _FLOPS_PER_VALUE
     of_factors = 2 * sum(slopes.numel() + inputs.numel() for slopes, inputs in factors)  # in float64
+    expected = load.expected
+    # A few wide batches hold the capacity best, but each of several shapes would leave them nearly empty.
+    planned = Load(expected) if load.may_differ else load
 
     def cost(width: int) -> float:
         if width == 1:
             return expected * (_PLAIN_CALL * call + place + product + _PASSES * factored)
-        mean = expected / width
-        batches = mean + math.sqrt(2 * mean * math.log(width))  # about the most examples that draw one place
-        return batches * (call + factored + width * place) + expected * _EXACT_PRODUCT * product
+        return planned.batches(width) * (call + factored + width * place) + expected * _EXACT_PRODUCT * product
 
     if device.type == "cpu":
         fitting = MAX_VALUES // (work.values + of_factors)
     else:  # Clipping makes two copies of one gradient at a time, and three if that is not in float32.
         largest = max((each.numel() for each in gradients if isinstance(each, torch.Tensor)), default=0)
         fitting = _room_on(device, model) // (work.most_bytes + torch.float32.itemsize * (3 * largest + of_factors))
-    widest = max(1, min(_MAX_WIDTH, _PLACES_PER_EXAMPLE * expected, fitting))
-    return min(range(1, widest + 1), key=cost)
+    widest = max(1, min(_MAX_WIDTH, planned.capacity or _PLACES_PER_EXAMPLE * expected, fitting))
+    return load.fitted(min(range(1, widest + 1), key=cost))
 
 
 def _room_on(device: torch.device, model: IsolatedModel) -> int:

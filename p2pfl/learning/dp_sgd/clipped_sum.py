@@ -20,8 +20,8 @@ from p2pfl.learning.dp_sgd.factors import Factors
 from p2pfl.learning.dp_sgd.integer_factors import IntegerFactors
 from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
 
-MAX_PLACES = 256
-"""The most examples that are added at a time. Their sum fits into int32."""
+MAX_PLACES = 2**9 - 1
+"""The most examples that are added at a time. Their sum fits into int32, and that of their factors into float64."""
 _UNITS = 2**22
 """The integer that stands for the clip, until the sum is complete."""
 _BLOCK = 256
@@ -66,29 +66,41 @@ class ClippedSum:
         Returns:
             How many were added, as a scalar on the device.
         """
-        if len(places) > MAX_PLACES:
-            return self.add(gradients, losses, places[::2], ratios) + self.add(gradients, losses, places[1::2], ratios)
-        if self._recent_count + len(places) > MAX_PLACES:
-            self._carry()
-        self._recent_count += len(places)
-        rows = indices_on(self._device, places)
         parts = {
             index: each.reshape(len(losses), -1).float()
             for index, each in enumerate(gradients)
             if isinstance(each, Tensor)
         }
-        factored = {
-            index: IntegerFactors(each, rows) for index, each in enumerate(gradients) if isinstance(each, Factors)
-        }
+        factors = {index: each for index, each in enumerate(gradients) if isinstance(each, Factors)}
         # Norms and scales are computed at all places, so that their last bits do not depend on how many are taken.
         norms = self._norms(parts.values()) if parts else losses.new_zeros(len(losses), dtype=self._dtype)
+        count = self._add_some(parts, factors, norms, losses, places[:MAX_PLACES], ratios)
+        for first in range(MAX_PLACES, len(places), MAX_PLACES):
+            count += self._add_some(parts, factors, norms, losses, places[first : first + MAX_PLACES], ratios)
+        return count
+
+    def _add_some(
+        self,
+        parts: Mapping[int, Tensor],
+        of_factors: Mapping[int, Factors],
+        norms: Tensor,
+        losses: Tensor,
+        places: Sequence[int],
+        ratios: Tensor | None,
+    ) -> Tensor:
+        """Add up to `MAX_PLACES` examples, given the norms of their whole `parts` at all places."""
+        if self._recent_count + len(places) > MAX_PLACES:
+            self._carry()
+        self._recent_count += len(places)
+        rows = indices_on(self._device, places)
+        factored = {index: IntegerFactors(each, rows) for index, each in of_factors.items()}
         if factored:
             squares = norms.square().index_select(0, rows)
             for each in factored.values():
                 squares += each.squares
             norms = norms.index_copy(0, rows, squares).sqrt_()
         if ratios is not None:
-            norms *= ratios.to(norms).nan_to_num(nan=1.0, posinf=1.0).clamp(min=1.0)
+            norms = norms * ratios.to(norms).nan_to_num(nan=1.0, posinf=1.0).clamp(min=1.0)
         is_finite = (norms + 0 * losses.float() < math.inf).index_select(0, rows)  # 0 times an infinite loss is nan.
         is_dropped = dropped(is_finite)
         margin = _MARGIN if self._dtype == torch.float64 else _LEVELS * _MARGIN

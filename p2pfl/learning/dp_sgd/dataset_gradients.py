@@ -75,6 +75,7 @@ def dataset_gradients(
     examples = _examples(dataset, collate)
     left_out = None if numbers is None else numbers == _NOBODY
     units = SamplingUnits(Data(examples, examples, persons=numbers), noise.entropy, left_out)
+    noise = noise.counted(len(units))
     rate, divisor = noise.sampling(len(units), batch_size)
     objective = Objective(own_loss if loss is None else loss, "loss=", _blame, is_in_model=loss is None)
     clipped = ExampleGradients(
@@ -85,6 +86,7 @@ def dataset_gradients(
         noise.terms.clip,
         math.ceil(divisor),
         noise.entropy,
+        capacity=noise.capacity(rate),
         is_verified=is_verified,
         public_shapes=public_shapes,
     )

@@ -7,7 +7,7 @@ Three measures ensure that, for any model and loss:
   length of another.
 * Libraries round an example's gradient differently with the shape of its batch and with its index there, its *place*.
   A member that steers the model could magnify that. So the shape of a batch follows from the example's own shape, and
-  each example draws its place at random, whichever other examples there are.
+  the places are random: one example more does not change how those of the others are distributed.
 * Places, dropout and augmentation are secret: with a known seed, an example's random numbers would follow from its
   position, and so from the other examples. Torch uses only 32 bits of a seed, which could all be tried. So each batch,
   and each example that a dataset reads, has a new seed.
@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from p2pfl.core.errors import P2pflError
 from p2pfl.learning.dp_sgd.arithmetic import indices_on
 from p2pfl.learning.dp_sgd.autograd_check import NotIsolated, compare_with_autograd
-from p2pfl.learning.dp_sgd.batch_width import batch_width, takes_other_lengths
+from p2pfl.learning.dp_sgd.batch_width import Load, batch_width, takes_other_lengths
 from p2pfl.learning.dp_sgd.binary_loss import BinaryLoss
 from p2pfl.learning.dp_sgd.clipped_sum import ClippedSum, PlainSum
 from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss, in_mode, logits_in, unless_flagged
@@ -92,6 +92,8 @@ class ExampleGradients:
         clip: the largest L2 norm of an example's gradient.
         expected: about how many examples a step has. It must not depend on their exact number.
         entropy: returns the given number of unpredictable bytes.
+        capacity: among how many places the examples of one shape draw different ones; see `p2pfl.core.step_capacity`.
+            With None, each draws its place independently.
         is_verified: whether the first step leaves out `verify`.
         public_shapes: whether examples are batched even if the model takes other lengths; see `takes_other_lengths`.
 
@@ -111,6 +113,7 @@ class ExampleGradients:
         expected: int,
         entropy: Callable[[int], bytes] = os.urandom,
         *,
+        capacity: int | None = None,
         is_verified: bool = False,
         public_shapes: bool = False,
     ) -> None:
@@ -125,6 +128,7 @@ class ExampleGradients:
         self._clip = clip
         self._binary = BinaryLoss(None if objective.is_in_model else objective.loss)
         self._expected = expected
+        self._capacity = capacity
         self._entropy = entropy
         self._widths: dict[Hashable, int] = {}
         self._is_verified = is_verified
@@ -334,11 +338,12 @@ class ExampleGradients:
             if len(self._widths) == _MAX_SHAPES:
                 self._widths.clear()
             blank = on_tensors(torch.zeros_like, _first(stacked))
-            may_be_unpadded = isinstance(self._examples, DatasetExamples) and not self._public_shapes
-            if may_be_unpadded and takes_other_lengths(model, blank):
+            may_be_unpadded = isinstance(self._examples, DatasetExamples) and takes_other_lengths(model, blank)
+            if may_be_unpadded and not self._public_shapes:
                 self._widths[key] = 1
             else:
-                self._widths[key] = batch_width(model, blank, self._expected, self.device)
+                load = Load(self._expected, self._capacity, may_be_unpadded)
+                self._widths[key] = batch_width(model, blank, load, self.device)
         return self._widths[key]
 
     def _draw_batches(self, indices: list[int], width: int) -> list[dict[int, int]]:
@@ -358,7 +363,12 @@ class ExampleGradients:
 
     def _draw_places(self, indices: list[int], width: int) -> list[int]:
         generator = np.random.default_rng(int.from_bytes(self._entropy(32)))
-        places: list[int] = generator.integers(width, size=len(indices)).tolist()
+        if self._capacity is None:
+            drawn = generator.integers(width, size=len(indices))
+        else:
+            batches = math.ceil(max(self._capacity, len(indices)) / width)  # An overflow drops no example.
+            drawn = generator.choice(batches * width, len(indices), replace=False) % width
+        places: list[int] = drawn.tolist()
         return places
 
     def _add_all(self, total: ClippedSum | PlainSum, model: IsolatedModel, batches: list[_Batch]) -> int:

@@ -20,6 +20,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, LocalError, RoundFailed
 from p2pfl.core.example_privacy import ExampleBudget, count_deviation
 from p2pfl.core.fitted_noise import fitted_noise
+from p2pfl.core.step_capacity import step_capacity
 from p2pfl.core.terms import ExampleTerms
 from p2pfl.core.terms.training import own_steps
 from p2pfl.core.text import round_text
@@ -82,6 +83,7 @@ class ExampleNoise:
         count: the member's number of examples plus noise; used only if `terms.rate` is set. The privacy budget covers
             only one such count. None is for trial runs that send nothing: each trainer then draws a new count.
         price: the budget to which the member fits its steps and noise; None to take both from the terms.
+        has_capacity: whether the count bounds the examples of a step; see `p2pfl.core.step_capacity`.
     """
 
     terms: ExampleTerms
@@ -89,15 +91,23 @@ class ExampleNoise:
     entropy: Callable[[int], bytes] = field(repr=False)
     count: int | None = None
     price: ExampleBudget | None = None
+    has_capacity: bool = True
 
     @classmethod
-    def of(cls, charter: Charter, entropy: Callable[[int], bytes], count: int | None = None) -> ExampleNoise | None:
-        """Return the noise that a charter asks for, or None if it asks for none."""
+    def of(
+        cls, charter: Charter, entropy: Callable[[int], bytes], count: int | None = None, *, is_count_new: bool = False
+    ) -> ExampleNoise | None:
+        """Return the noise that a charter asks for, or None if it asks for none.
+
+        `is_count_new` says that `count` was drawn for the examples at hand. After a restart there may be many more.
+        """
         terms = None if charter.privacy is None else charter.privacy.examples
-        if terms is None:
+        budget = charter.example_budget
+        if terms is None or budget is None:
             return None
-        price = None if charter.training.steps_max is None else charter.example_budget
-        return cls(terms, suite(charter.security.suite, clock=time.perf_counter), entropy, count, price)
+        price = None if charter.training.steps_max is None else budget
+        has_capacity = budget.overflow > 0 and (count is None or is_count_new)
+        return cls(terms, suite(charter.security.suite, clock=time.perf_counter), entropy, count, price, has_capacity)
 
     def gaussian(self, deviation: float) -> Gaussian:
         """Return a new stream of secret noise."""
@@ -108,6 +118,17 @@ class ExampleNoise:
         noise = self.gaussian(count_deviation(self.terms.epsilon)).take(1)
         return max(1, examples + int(noise[0]))
 
+    def counted(self, examples: int) -> ExampleNoise:
+        """Return this noise with the one count from which rate, steps, noise and capacity all follow."""
+        # Only under `samples_min` is the exact number public.
+        return replace(self, count=examples if self.terms.rate is None else self.count or self.draw_count(examples))
+
+    def capacity(self, rate: float) -> int | None:
+        """Return how many places a step at this rate has; None if examples draw theirs independently."""
+        if not self.has_capacity or self.count is None:
+            return None
+        return step_capacity(self.count, rate, 0.0 if self.terms.rate is None else count_deviation(self.terms.epsilon))
+
     def fitted(self, examples: int, batch_size: int, local_steps: int, steps_max: int) -> tuple[ExampleNoise, int]:
         """Return the noise of a member with so many examples, and its steps in a round; see `p2pfl.core.fitted_noise`.
 
@@ -116,11 +137,9 @@ class ExampleNoise:
         """
         if self.price is None:
             return self, local_steps
-        # Rate, steps and noise all follow from one count. Only under `samples_min` is the exact number public.
-        count = examples if self.terms.rate is None else self.count or self.draw_count(examples)
-        counted = replace(self, count=count)
+        counted = self.counted(examples)
         rate, _ = counted.sampling(examples, batch_size)
-        steps = own_steps(count, batch_size, local_steps, steps_max)
+        steps = own_steps(counted.count or 0, batch_size, local_steps, steps_max)
         terms = self.terms.model_copy(update={"noise": fitted_noise(self.price, rate, steps)})
         return replace(counted, terms=terms), steps
 
@@ -312,7 +331,9 @@ class PrivateSteps(TaskSteps):
     ) -> None:
         super().__init__(task, data, batch_size, seed, device)
         units = SamplingUnits(data, example_noise.entropy)
-        noise, self.local_steps = example_noise.fitted(len(units), batch_size, local_steps, steps_max)
+        noise, self.local_steps = example_noise.counted(len(units)).fitted(
+            len(units), batch_size, local_steps, steps_max
+        )
         rate, divisor = noise.sampling(len(units), batch_size)
         name = type(task).__name__
         verify_model(self.model, noise.terms, name)
@@ -325,7 +346,14 @@ class PrivateSteps(TaskSteps):
         else:
             objective = Objective(task.loss, f"{name}.loss", lambda method: blame(task, method, RoundFailed))
             clipped = ExampleGradients(
-                objective, self.model, parameters, data.train, noise.terms.clip, math.ceil(divisor), noise.entropy
+                objective,
+                self.model,
+                parameters,
+                data.train,
+                noise.terms.clip,
+                math.ceil(divisor),
+                noise.entropy,
+                capacity=noise.capacity(rate),
             )
         self.private = PrivateGradients(self.model, parameters, clipped, units, noise, rate, divisor)
         with in_mode(self.model, training=True):

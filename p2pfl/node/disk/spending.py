@@ -125,6 +125,7 @@ def epsilon_of_steps(delta: float, versions: Iterable[tuple[ExampleBudget, int]]
     """Return the epsilon of so many local steps under each budget. Each version has its own noisy count."""
     totals = dict.fromkeys(ORDERS, 0.0)
     for budget, steps in versions:
+        delta -= steps * budget.overflow
         for order, divergence in zip(ORDERS, budget.divergences(steps), strict=True):
             totals[order] += divergence
     return best_epsilon(totals, delta) if any(totals.values()) else 0.0

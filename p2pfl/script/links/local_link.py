@@ -135,7 +135,9 @@ class LocalLink:
     def _next_round(self) -> Train:
         charter = self._terms.charter
         paid_steps = charter.training.local_steps if charter.is_private_script else 0
-        return Train(self._rounds_done, paid_steps=paid_steps, noisy_count=self._noisy_count, is_global=True)
+        return Train(
+            self._rounds_done, paid_steps=paid_steps, noisy_count=self._noisy_count, is_count_new=True, is_global=True
+        )
 
     def _keep_if_best(self, evaluation: Evaluated) -> None:
         training = self._terms.charter.training

@@ -100,7 +100,7 @@ class PrivateRounds:
         if self._made_for != (charter, request.noisy_count):
             self.planned_steps = self._steps_for(charter, request.noisy_count)
             with held_still(self._model):  # The script may have called `model.train()` since its layers were checked.
-                self._gradients = self._gradients_for(charter, request.noisy_count)
+                self._gradients = self._gradients_for(charter, request.noisy_count, is_count_new=request.is_count_new)
             self._made_for = (charter, request.noisy_count)
         self.guard.arm()
         self._watch.arm()
@@ -178,8 +178,10 @@ class PrivateRounds:
             warn_of_data(Mistake("private-step", *problem_and_advice(note), caller="federation.private"))
         return self._made - 1
 
-    def _gradients_for(self, charter: Charter, noisy_count: int | None) -> PrivateGradients:
-        noise = ExampleNoise.of(charter, os.urandom, noisy_count)
+    def _gradients_for(
+        self, charter: Charter, noisy_count: int | None, *, is_count_new: bool = False
+    ) -> PrivateGradients:
+        noise = ExampleNoise.of(charter, os.urandom, noisy_count, is_count_new=is_count_new)
         if noise is None:
             raise InvalidConfig(NO_DP)
         training = charter.training

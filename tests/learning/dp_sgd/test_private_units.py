@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.dp_sgd.batch_width import batch_width
+from p2pfl.learning.dp_sgd.batch_width import Load, batch_width
 from p2pfl.learning.dp_sgd.dataset_gradients import count_units
 from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel
 
@@ -40,5 +40,5 @@ def test_rows_share_no_random_number_of_the_model(draw, is_alone):
     model = nn.Linear(2, 2)
     model.register_forward_hook(lambda _layer, _inputs, outputs: outputs * draw())
     isolated = IsolatedModel(model, list(model.parameters()), mse_loss)
-    width = batch_width(isolated, (torch.zeros(1, 2), torch.zeros(1, 2)), 64, torch.device("cpu"))
+    width = batch_width(isolated, (torch.zeros(1, 2), torch.zeros(1, 2)), Load(64), torch.device("cpu"))
     assert (width == 1) == is_alone

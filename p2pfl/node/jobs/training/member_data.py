@@ -47,27 +47,36 @@ def _person_warnings(home: Home, charter: Charter) -> list[Note]:
     return [Note("misfit", line) for line in unprotected_persons(charter, dataset)]
 
 
-def noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
-    """Return the number of training examples, or of their persons, plus noise; None if the charter does not hide it.
+def noisy_count(home: Home, charter: Charter, data: Data) -> tuple[int | None, bool]:
+    """Return the number of training examples, or of their persons, plus noise, and whether it was drawn just now.
 
-    The noise is drawn only once, and the run stores the result. A second draw after a restart would reveal more.
+    It is None if the charter does not hide it. The noise is drawn only once, and the run stores the result. A second
+    draw after a restart would reveal more.
     """
     noise = ExampleNoise.of(charter, os.urandom)
     if noise is None or not charter.hides_examples:
-        return None
-    return kept_count(home.run_path, charter.hash()) or noise.draw_count(data.count())
+        return None, False
+    kept = kept_count(home.run_path, charter.hash())
+    return kept or noise.draw_count(data.count()), kept is None
 
 
 def trainer_of(
-    home: Home, charter: Charter, task: Task, data: Data, seed: int = 0, count: int | None = None
+    home: Home,
+    charter: Charter,
+    task: Task,
+    data: Data,
+    seed: int = 0,
+    count: int | None = None,
+    *,
+    is_count_new: bool = False,
 ) -> Trainer:
-    """Return the trainer of a member's peer; `seed` is its random seed, and `count` is from `noisy_count`.
+    """Return the trainer of a member's peer; `seed` is its random seed, and the count is from `noisy_count`.
 
     Raises:
         InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
     """
     verify_copies(task, data)
-    noise = ExampleNoise.of(charter, os.urandom, count)
+    noise = ExampleNoise.of(charter, os.urandom, count, is_count_new=is_count_new)
     device = CPU if isinstance(task, ScriptLoop) else device_of(home.config.device)  # A GPU is the script's.
     sums, folder = SumTerms.of(charter), home.charter_path.parent
     return make_trainer(task, data, charter.training, charter.averaging, seed, noise, device, sums=sums, folder=folder)

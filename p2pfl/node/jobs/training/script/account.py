@@ -44,14 +44,22 @@ class ScriptAccount:
     Attributes:
         unit: what scripts must sample; None until the first one chooses.
         hides_count: whether the number of rows may change nothing that others see, such as a refusal.
+        is_count_new: whether this run of the peer has drawn the noisy count, from its first script's rows.
     """
 
     def __init__(self, charter: Charter, unit: Unit | None) -> None:
         self.unit = unit
         self.hides_count = charter.hides_examples
+        self.is_count_new = False
+        self._scripts = 0
         self._steps = charter.training.local_steps
         self._count: int | None = None
         self._pay: Callable[[Round], bool] | None = None
+
+    def admit(self, unit: Unit | None) -> None:
+        """Note that a script has connected, which samples this unit."""
+        self.unit = unit
+        self._scripts += 1
 
     def open(self, count: int | None, pay: Callable[[Round], bool]) -> None:
         """Take the stored noisy count, and the function that records a round's steps if the budget allows them."""
@@ -64,4 +72,5 @@ class ScriptAccount:
             raise LocalError("a script's private steps can only be paid by a running peer")
         if not self._pay(Round(request.round)):
             raise BudgetSpent
-        return replace(request, paid_steps=self._steps, noisy_count=self._count)
+        is_count_new = self.is_count_new and self._scripts == 1
+        return replace(request, paid_steps=self._steps, noisy_count=self._count, is_count_new=is_count_new)

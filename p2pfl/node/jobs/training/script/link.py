@@ -141,7 +141,7 @@ class ScriptLink:
             channel.send(packed(Refusal(f"p2pfl.join: {fault}")))
             return
         if self.account is not None:
-            self.account.unit = hello.unit
+            self.account.admit(hello.unit)
         # The model has learned under the earlier values.
         if self.has_trained and (differences := hello.same.items() ^ self.hello.same.items()):
             key, _ = min(differences)

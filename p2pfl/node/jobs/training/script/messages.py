@@ -80,6 +80,7 @@ class Train:
         warnings: what the script is to show.
         paid_steps: under DP-SGD, how many steps the peer has recorded for this request.
         noisy_count: the job's one noisy number of rows or persons, if the charter hides the exact one.
+        is_count_new: whether it was drawn for this very script's rows. After a restart, there may be many more.
         is_global: whether `tensors` are a global model.
         moment_names: the tensors whose second moments of Adam are shared, in the order of `moments`.
         moments: their average in the last sum; None if it is not to be applied.
@@ -95,6 +96,7 @@ class Train:
     warnings: Sequence[str] = ()
     paid_steps: int = 0
     noisy_count: int | None = None
+    is_count_new: bool = False
     is_global: bool = False
     moment_names: Sequence[str] = ()
     moments: RawTensor | None = None
