@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.script_notes import LateMetrics
 from p2pfl.node.jobs.training.script.messages import Evaluate
+from p2pfl.script.kept_parts import stop_if_accounting
 from p2pfl.script.links.link import Load, Resumable
 from p2pfl.script.own_statistics import OwnStatistics
 from p2pfl.script.position import Next, action_after_job, rounds_left_out
@@ -88,15 +89,22 @@ class JobEnd:
         session.evaluation.end(link)
         yield from self._discarded_rounds(session.training.rounds - 1)
         # Not before the step: a schedule that has reached its end may refuse another one.
-        if session.at_any_rank(bool(session.weights.keep)) and (kept := link.stored_keep()):
-            try:
-                session.weights.restore(kept)
-            except InvalidConfig:  # Any script may join a finished job for its model.
-                show("keep has other objects than during the job, so they do not get its stored states")
+        if session.at_any_rank(bool(session.weights.keep)):
+            self._restore(link.stored_keep())
         if session.evaluation.is_on:  # `evaluate=` may be where the script saves.
             session.load_result()
             session.evaluation.evaluate(Evaluate(), "the final model")
             session.watch.note_metrics(session.evaluation.counted)
+
+    def _restore(self, kept: bytes) -> None:
+        weights = self._session.weights
+        if not kept:
+            stop_if_accounting(weights.keep)
+            return
+        try:
+            weights.restore(kept)
+        except InvalidConfig:  # Any script may join a finished job for its model.
+            show("keep has other objects than during the job, so they do not get its stored states")
 
     def _discarded_rounds(self, first: int) -> Iterator[int]:
         """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""

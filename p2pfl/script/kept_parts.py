@@ -1,14 +1,22 @@
 """Stores p2pfl's own parts of a script's state with the objects in `keep`, and restores both after a restart."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from p2pfl.script.model.leaves import is_torch_model
+from p2pfl.script.model.leaves import is_instance, is_torch_model
 from p2pfl.script.model.weights import Parts, Weights
 from p2pfl.script.stops import stop
+from p2pfl.script.warning import Mistake
 
 if TYPE_CHECKING:
     from p2pfl.script.torch_weights import TorchWeights
+
+
+_UNCOUNTED_ROUND = Mistake(
+    "accountant-lost",
+    "Opacus's epsilon is too low, because a crash has lost the accountant's state after a round whose update was sent",
+    "add the steps of that round to its history yourself",
+)
 
 
 class KeptPart(Protocol):
@@ -44,3 +52,10 @@ class KeptParts:
             stop(lost)
         for part in self._parts:
             part.load_state_dict(stored)
+
+
+def stop_if_accounting(keep: Sequence[Any]) -> None:
+    """Stop the script if Opacus's accountant or optimizer is among these objects, whose states lack a round."""
+    kinds = (("opacus.accountants", "IAccountant"), ("opacus.optimizers", "DPOptimizer"))
+    if any(is_instance(each, *kind) for each in keep for kind in kinds):
+        stop(_UNCOUNTED_ROUND)

@@ -34,7 +34,7 @@ from p2pfl.script.hints.first_update import FirstUpdate
 from p2pfl.script.job_end import JobEnd
 from p2pfl.script.job_parameters import verify_received
 from p2pfl.script.job_tensors import JobTensors
-from p2pfl.script.kept_parts import KeptParts
+from p2pfl.script.kept_parts import KeptParts, stop_if_accounting
 from p2pfl.script.links.base_hashes import verify_base
 from p2pfl.script.links.link import KeepsNotes, Link, Resumable
 from p2pfl.script.loaders.batches import Batches
@@ -95,8 +95,8 @@ class Session:
         self._length: tuple[int | None, int] = (None, 1)
         self.is_global = False
         self._last_round: int | None = None
-        self._answered_round: int | None = None
-        """The round of the last update, while `keep` still has the states that went with it."""
+        self._answered_rounds: set[int] = set()
+        """The rounds that this script has trained, and that its states in `keep` therefore include."""
         self.position = Position()
         self._rounds = self._all_rounds()
         self._paid_request: Train | None = None
@@ -196,7 +196,6 @@ class Session:
             if self.private is not None:
                 self.private.guard.admit(unlisted)
         self.has_started = True
-        self._answered_round = None
         self._tensors.loss_buffers.begin()
         self._rounds.close()
         self._rounds = self._all_rounds()
@@ -347,7 +346,7 @@ class Session:
         self._replaced.note_trained(request, answer)
         self._statistics.store(request.round)
         self.evaluation.forget()
-        self._answered_round = request.round
+        self._answered_rounds.add(request.round)
         return answer
 
     def _begin_round(self, request: Train) -> None:
@@ -374,9 +373,10 @@ class Session:
 
     def _restore(self, request: Train) -> None:
         """After a restart, give the objects in `keep` their stored states."""
-        if request.lost_keep is not None and request.lost_keep == self._answered_round:
-            request.kept = b""  # Only the connection was lost. The peer gets the newer states with the next update.
-        self._answered_round = None
+        if request.lost_keep in self._answered_rounds:
+            request.kept = b""  # This script has newer states, which the peer gets with the next update.
+        elif request.lost_keep is not None:
+            stop_if_accounting(self.weights.keep)
         if request.kept:
             self._kept.restore(bytes(request.kept))
             self.batches.restore(self.position.batch_places or ())

@@ -50,6 +50,7 @@ ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "trained-outside-model",
     "trains-alone",
     "untrained-result",
+    "weight-cut-off",
     "weights-overwritten",
     "worse-result",
     "zero-learning-rate",

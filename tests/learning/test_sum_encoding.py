@@ -106,10 +106,8 @@ def test_an_older_charter_gets_a_note_once():
     one = masked(Raw(), converts=False)
     trained = one.train(one.begin(one.start()), 0)
     assert "0.running_var reached" in trained.note
-    assert (
-        "beyond averaging.clip = 64, so secure aggregation cuts it off; agree on a charter with a larger clip"
-        in trained.note
-    )
+    assert "beyond averaging.clip = 64, so secure aggregation cuts it off; scale the task's inputs" in trained.note
+    assert one.cut_off is None
     assert one.train(trained.vector, 1).note == ""
 
 
@@ -132,6 +130,7 @@ def test_an_average_beyond_the_range_ends_nobodys_run():
         "0.weight reached 70, beyond averaging.clip = 64, so secure aggregation cuts it off"
         in one.train(average, 0).note
     )
+    assert (one.cut_off.name, one.cut_off.larger_clip) == ("0.weight", 1024)
 
 
 def test_parameters_that_start_with_large_values_are_sent_as_differences():

@@ -1,7 +1,9 @@
 """The weights go first, and large states of `keep` follow. A script that ends between the two costs no round."""
 
+import sys
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -21,6 +23,7 @@ from p2pfl.node.jobs.training.script.task import link_of
 from p2pfl.script.links import opening, peer_link
 from p2pfl.script.links.remote import wire
 from p2pfl.script.links.stored_keep import stored_keep
+from p2pfl.script.stops import ScriptStopped
 from p2pfl.script.torch_weights import TorchWeights
 from tests.models.joining import InThread, banks
 from tests.script.pipes import Pipes
@@ -37,7 +40,9 @@ class Member:
 
     Attributes:
         before_last_byte: by round, what happens before the last byte of `keep` is sent.
-        stored: for each checkpoint, the rounds in its `keep`; None if it has no `keep`.
+        stored: for each checkpoint, the rounds in its `keep`; None if it lacks that of its round.
+        more_keep: further objects in the script's `keep`.
+        crashes_after: the round after whose update the peer restarts from its checkpoint before that round.
         warned: for each checkpoint, how many warnings the run has by then.
     """
 
@@ -46,7 +51,8 @@ class Member:
         self.has_weights = [threading.Event() for _ in range(ROUNDS)]
         self.before_last_byte, self.trained, self.stored, self.notes = {}, [], [], []
         self.warned = []
-        self.checks = None
+        self.checks = self.crashes_after = None
+        self.more_keep = []
         encode = TorchWeights.kept_state
         monkeypatch.setattr(TorchWeights, "kept_state", lambda *given: self._with_late_byte(encode(*given)))
         monkeypatch.setattr(peer_link, "PeerProcess", InThread)
@@ -64,19 +70,25 @@ class Member:
         worker = LocalTraining(peer.trainer, 100, warn=self.notes.append)
         with closing(Checkpoints.open(run / STATE_FOLDER, peer.plan.charter, "one", vector).checkpoints) as checkpoints:
             for round in range(ROUNDS):
+                before = peer.trainer.state() if round == self.crashes_after else None
                 vector = worker.train(round, vector, 1.0, True)[0].vector
+                if before is not None:
+                    peer.trainer.steps.kept.file()
+                    peer.trainer.restore(before)
+                    link_of(peer.federation.task.task)._hang_up()
+                    continue
                 self.has_weights[round].set()
                 worker.persist(checkpoints, Checkpoint(round + 1, vector, None))
                 self.warned.append(len(read_warnings(run)))
                 state = new_state()
                 if kept := stored_keep(run):
-                    TorchWeights(nn.Linear(2, 1), [state]).restore(kept)
+                    TorchWeights(nn.Linear(2, 1), [state, *self.more_keep]).restore(kept)
                 self.stored.append(state["rounds"] if kept else None)
         worker.train(ROUNDS, vector, 1.0, True)  # The script leaves in this round.
 
     def script(self):
         model, state = nn.Linear(2, 1), new_state()
-        with p2pfl.join(self.folder, model, keep=[state]) as federation:
+        with p2pfl.join(self.folder, model, keep=[state, *self.more_keep]) as federation:
             for round in federation:
                 if round == ROUNDS:
                     raise Done
@@ -132,7 +144,7 @@ def test_the_peer_has_the_weights_before_keep_and_the_checkpoint_has_both(member
     assert (member.stored, member.notes, member.warned) == (["0", "01", "012"], [], [0, 0, 0])
 
 
-@pytest.mark.parametrize(("round", "stored"), [(0, [None, "1", "12"]), (1, ["0", "0", "02"])])
+@pytest.mark.parametrize(("round", "stored"), [(0, [None, "1", "12"]), (1, ["0", None, "02"])])
 def test_a_script_that_dies_before_keep_does_not_train_that_round_again(member, round, stored):
     member.before_last_byte[round] = raising(Crash)
     with pytest.raises(Crash):
@@ -148,7 +160,37 @@ def test_a_script_that_only_loses_its_connection_keeps_its_newer_states(member):
     member.before_last_byte[1] = raising(ConnectionError)
     with pytest.raises(Done):
         member.script()
-    assert (member.trained, member.stored) == ([0, 1, 2], ["0", "0", "012"])
+    assert (member.trained, member.stored) == ([0, 1, 2], ["0", None, "012"])
+
+
+def test_a_running_script_keeps_its_states_if_its_peer_restarts_with_older_ones(member):
+    member.crashes_after = 1
+    with pytest.raises(Done):
+        member.script()
+    assert (member.trained, member.stored) == ([0, 1, 2], ["0", "012"])
+
+
+class Accountant:
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, _):
+        pass
+
+
+@pytest.mark.parametrize("round", [0, 1])
+def test_a_restart_that_lacks_a_summed_round_has_lost_its_accountant(member, monkeypatch, round):
+    monkeypatch.setitem(sys.modules, "opacus.accountants", SimpleNamespace(IAccountant=Accountant))
+    member.more_keep = [Accountant()]
+    member.before_last_byte[round] = raising(Crash)
+    with pytest.raises(Crash):
+        member.script()
+    with pytest.raises(ScriptStopped, match=r"epsilon is too low.*--allow accountant-lost"):
+        member.script()
+    monkeypatch.setenv("P2PFL_ALLOW", "accountant-lost")
+    with pytest.raises(Done):
+        member.script()
+    assert member.trained == [0, 1, 2]
 
 
 @pytest.mark.parametrize("member", ["over ssh"], indirect=True)

@@ -59,7 +59,7 @@ def test_noise_on_buffers_that_training_leaves_alone_is_told_once(tmp_path, mode
     peer, link = MagicMock(), MagicMock()
     peer.federation.charter = MagicMock(budget=budget, training=draft.training, averaging=draft.averaging)
     peer.trainer = MagicMock(model=model, layout=VectorLayout(6))
-    peer.home.run_path = tmp_path
+    peer.home.run_path, peer.federation.model_path = tmp_path, start
     checks = script_checks.ScriptChecks(peer, link, (), print)
     for round in range(2):
         request = Train(round, tensors())

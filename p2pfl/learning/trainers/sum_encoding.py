@@ -22,6 +22,7 @@ from torch import nn
 
 from p2pfl.core.arrays import joined
 from p2pfl.core.charter import Charter
+from p2pfl.core.cut_off import CutOff
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.terms.averaging import ROOM
@@ -35,6 +36,7 @@ from p2pfl.learning.vector import Vector, layout
 
 _SMALLEST, _LARGEST = 2.0**-16, 2.0**40
 """The range of absolute values of statistics that the places must cover."""
+_STATISTIC = "a statistic of the model"
 
 
 @dataclass(frozen=True)
@@ -99,6 +101,7 @@ class SumEncoding:
 
     Attributes:
         layout: that of what is sent; complete after `begin`.
+        cut_off: the first value of a parameter that was beyond the clip; None if there has been none.
     """
 
     def __init__(self, terms: SumTerms, model: nn.Module, unencoded: VectorLayout) -> None:
@@ -106,7 +109,8 @@ class SumEncoding:
         self._terms = terms
         self._model = model
         self._conversion: Conversion | None = None
-        self._has_noted_cut_off = False
+        self.cut_off: CutOff | None = None
+        self._has_noted_buffer = False
         self._last_received: tuple[weakref.ref[Vector], weakref.ref[Vector]] | None = None
         """A read-only average and its conversion. A peer adopts, evaluates and trains from the same one."""
         self._initial: Vector | None = None
@@ -175,33 +179,34 @@ class SumEncoding:
         return sent, self._cut_off_note(average, before_tail, round, self._terms.masked.clip)
 
     def _cut_off_note(self, start: Vector, sent: Vector, round: int, clip: float) -> str:
-        """Return a warning the first time that a value of `sent` is beyond the clip; else an empty text.
+        """Return a warning the first time that a parameter, or a buffer, is beyond the clip; else an empty text.
 
-        Usually this is only a warning. The cause could be a false average from a dishonest member, who must not be able
-        to end this member's run.
+        Usually the run goes on, and only its result is refused. The cause could be a false average from a dishonest
+        member, who must not be able to end this member's run.
 
         Raises:
             RoundFailed: this member's own steps are surely the cause: in the first round, they led a parameter there
                 that was well within the clip in `start`, the vector before the steps.
         """
-        if self._has_noted_cut_off or float(magnitude(sent)) <= clip:
+        if self.cut_off is not None or float(magnitude(sent)) <= clip:
             return ""
         beyond = np.flatnonzero(np.abs(sent) > clip)
-        names = self._names_of(beyond)
-        buffers = float_buffers(self._model)
-        todo = "agree on a charter with a larger clip, or scale the task's inputs"
-
-        def reached(name: str, position: np.integer) -> str:
-            return f"{round_text(round)}: {name} reached {sent[position]:.3g}, beyond averaging.clip = {clip:g}"
-
-        if round == 0:  # No average has come yet, so only this member's own steps have changed the model.
-            for name, position in zip(names, beyond, strict=True):
-                is_parameter = name not in buffers
-                began_well_within_clip = abs(float(start[position])) < clip / 2
-                if is_parameter and began_well_within_clip:
-                    raise RoundFailed(f"{reached(name, position)}, so secure aggregation would cut it off; {todo}")
-        self._has_noted_cut_off = True
-        return f"{reached(names[-1], beyond[-1])}, so secure aggregation cuts it off; {todo}"
+        names = dict(zip(beyond.tolist(), self._names_of(beyond), strict=True))
+        buffers = {*float_buffers(self._model), _STATISTIC}
+        of_parameters = [position for position, name in names.items() if name not in buffers]
+        if self._has_noted_buffer and not of_parameters:
+            return ""
+        position = max(of_parameters or names, key=lambda each: abs(sent[each]))
+        cut_off = CutOff(names[position], float(sent[position]), clip)
+        todo = f"scale the task's inputs and targets, or {cut_off.advice}"
+        # In the first round, no average has come yet, so only this member's own steps have changed the model.
+        if round == 0 and any(abs(start[each]) < clip / 2 for each in of_parameters):
+            raise RoundFailed(f"{round_text(round)}: {cut_off}, so secure aggregation would cut it off; {todo}")
+        if of_parameters:
+            self.cut_off = cut_off
+        else:
+            self._has_noted_buffer = True
+        return f"{round_text(round)}: {cut_off}, so secure aggregation cuts it off; {todo}"
 
     def _names_of(self, positions: Positions) -> list[str]:
         """Return the tensor's name for each position in a sent vector, or a general term if unknown."""
@@ -210,7 +215,7 @@ class SumEncoding:
             return ["a value of the model"] * len(positions)
         # A position belongs to the first tensor that ends after it. Beyond the last tensor are the scales.
         ends = np.cumsum([math.prod(shape) for shape in order.shapes])
-        names = [*order.names, "a statistic of the model"]
+        names = [*order.names, _STATISTIC]
         return [names[tensor] for tensor in np.searchsorted(ends, positions, side="right")]
 
 

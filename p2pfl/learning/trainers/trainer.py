@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from p2pfl.core.cut_off import CutOff
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.core.vector_layout import Positions, VectorLayout
@@ -156,6 +157,11 @@ class Trainer:
     def layout(self) -> VectorLayout:
         """The layout of the vectors that `train` takes and returns; complete after `begin`."""
         return self._encoding.layout
+
+    @property
+    def cut_off(self) -> CutOff | None:
+        """See `SumEncoding`."""
+        return self._encoding.cut_off
 
     def start(self) -> Vector:
         """Return the values of the untrained model that the task made, float32 [size]. Call it before `train`."""

@@ -34,6 +34,7 @@ _CAUSES = {
     "saves-local": "your script has saved local weights in place of a global model",
     "saves-worse": "your script has saved a far worse model than the result",
     "untrained-result": "its result here is the initial model",
+    "weight-cut-off": "secure aggregation has cut off a weight",
     "worse-result": "your held-out data finds its result much worse than an earlier model",
 }
 """Notifications say these in place of the mistake's own text, which may quote data."""

@@ -3,6 +3,7 @@
 import json
 import warnings
 from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock
 
 import numpy as np
@@ -10,14 +11,16 @@ import pytest
 import torch
 from safetensors.numpy import save_file
 
+from p2pfl.core.cut_off import CutOff
 from p2pfl.core.trace import TOO_FEW_TRAINED, RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.node.disk.own_figures import FIGURES_FILE, note_figures
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE, STOPS_FILE
 from p2pfl.node.jobs.training.ending import REJECTED
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL
-from p2pfl.node.jobs.training.result_fault import result_fault
+from p2pfl.node.jobs.training.result_fault import note_cut_off, result_fault
 from p2pfl.node.jobs.training.round_log import RoundLog
+from p2pfl.node.jobs.training.run import LocalTraining
 from p2pfl.report.trained_model import TrainedModel, _with_best
 from p2pfl.script.links.end_lines import tell_of_end
 from tests.pump import GroupPump
@@ -106,3 +109,12 @@ def test_a_rejection_is_no_warning_by_which_a_filter_could_end_the_script(tmp_pa
     with warnings.catch_warnings(record=True, action="always") as caught:
         tell_of_end(Mock(), tmp_path, pump.charter.training)
     assert [str(each.message).removeprefix("p2pfl.join: ") for each in caught] == shown
+
+
+def test_a_result_with_a_weight_that_was_cut_off_is_refused_also_for_a_task(tmp_path, pump, fault):
+    (tmp_path / STOPS_FILE).unlink()
+    assert fault() is None
+    trainer = Mock(cut_off=CutOff("bias", 70.0, 64.0), **{"train.return_value.loss": 1.0})
+    LocalTraining(trainer, 100, note_cut_off=partial(note_cut_off, tmp_path)).train(1, np.zeros(1), 1.0, True)
+    assert fault() == "weight-cut-off"
+    assert "--set averaging.clip=1024" in result_fault(tmp_path, pump.charter).advice

@@ -22,7 +22,7 @@ from p2pfl.node.jobs.training.script.checks import ScriptChecks
 from p2pfl.node.jobs.training.script.messages import MAIN, Train, TrainAnswer
 from p2pfl.node.jobs.training.script.same_code import SameCode
 from p2pfl.node.jobs.training.script.task import link_of
-from p2pfl.node.jobs.training.script.update_fault import update_fault
+from p2pfl.node.jobs.training.script.update_fault import Summed, update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.script.links import peer_link
 from tests.living import BANKS, Living, make_consortium
@@ -76,16 +76,38 @@ def test_code_that_is_equal_or_not_given_causes_no_word(third):
         (0, np.nan, 3, 1, "w is not finite"),
         (0, 1e39, 3, 0, "w is not finite"),
         (0, 500, 0, 1, None),
-        (0, 500, 1, 0, None),
+        (0, 500, 1, 0, "w reached 500"),
         (500, 501, 0, 0, None),
         (-np.inf, -np.inf, 1, 0, None),
     ],
 )
 def test_only_an_update_that_no_sum_can_take_is_refused(start, trained, round, clip_norm, fault):
-    charter = SimpleNamespace(averaging=AveragingTerms(), training=TrainingTerms(clip_norm=float(clip_norm)))
-    before, after = ({"w": RawTensor.of(np.array([0.0, value]))} for value in (start, trained))
-    reason = update_fault(Train(round, before), TrainAnswer(None, after), charter, ["w"])
+    reason = fault_of(start, start, trained, round, clip_norm)
     assert reason is None if fault is None else fault in reason
+
+
+def fault_of(initial, start, trained, round, clip_norm=0, privacy=None, clip=64.0):
+    training = TrainingTerms(clip_norm=float(clip_norm))
+    charter = SimpleNamespace(averaging=AveragingTerms(clip=clip), training=training, privacy=privacy)
+    first, before, after = ({"w": RawTensor.of(np.array([0.0, value]))} for value in (initial, start, trained))
+    return update_fault(Train(round, before), TrainAnswer(None, after), charter, Summed(["w"], first, clip))
+
+
+@pytest.mark.parametrize(
+    ("initial", "start", "trained", "is_refused"),
+    [(0, 60, 70, True), (0, 60, 63, False), (500, 550, 560, False), (500, 560, 570, True), (50, 0, -20, True)],
+)
+def test_in_a_later_round_a_weight_counts_from_the_initial_model(initial, start, trained, is_refused):
+    assert (fault_of(initial, start, trained, round=5) is not None) == is_refused
+
+
+def test_the_clip_that_a_refusal_advises_takes_the_weight():
+    assert "--set averaging.clip=1024;" in fault_of(0, 60, 70, round=5)
+    assert fault_of(0, 60, 70, round=5, clip=1024.0) is None
+
+
+def test_under_dp_no_row_can_stop_a_script_by_a_weight_beyond_the_clip_after_the_first_round():
+    assert fault_of(0, 60, 70, round=5, privacy=object()) is None
 
 
 @pytest.mark.parametrize(("algorithm", "is_named"), [("exact-diffusion", True), ("spectral-diffusion", False)])

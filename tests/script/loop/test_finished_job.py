@@ -16,6 +16,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.learning.tensors.raw_torch import raw_of
 from p2pfl.learning.tensors.tensor_codec import encode
+from p2pfl.node.disk.answered_rounds import note_answered
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.disk.run_files import STATE_FOLDER
@@ -228,11 +229,13 @@ def test_keep_is_read_from_the_newest_intact_checkpoint(tmp_path, is_large):
     with closing(Checkpoints.open(folder, bytes(32), "peer", vector).checkpoints) as checkpoints:
         for round, state in enumerate([b"older", b"newer"], start=1):
             file = KeptFile.receive(folder, [memoryview(state)]) if is_large else None
-            steps = Mock(kept=file or bytearray(state), _held={}, global_averages=0, untrained=())
+            steps = Mock(kept=file or bytearray(state), _held={}, global_averages=0, untrained=(), _kept_round=round)
             checkpoints.persist(Checkpoint(round, vector, None), encode(ScriptSteps.state(steps), "it"), file)
     assert stored_keep(tmp_path) == b"newer"
     (folder / "round-2.checkpoint").write_bytes(b"damaged")
     assert stored_keep(tmp_path) == b"older"
+    note_answered(tmp_path, 2)
+    assert stored_keep(tmp_path) == b""
 
 
 def test_a_restarted_script_says_where_it_goes_on(capsys):

@@ -6,9 +6,10 @@ All of it depends on this member's rows, and so never leaves the member.
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.cut_off import CutOff
 from p2pfl.core.metrics import may_have_classes
 from p2pfl.core.text import counted
-from p2pfl.node.disk.mistakes_file import Mistake, read_mistakes
+from p2pfl.node.disk.mistakes_file import Mistake, add_mistake, read_mistakes
 from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.shared_values import final_evaluation
@@ -38,7 +39,12 @@ WORSE_WITHOUT_CLASSES = Mistake(
     "check that all members give targets and inputs the same unit and scale, then try a lower learning rate or fewer "
     "rounds, and last suspect poisoning; p2pfl export --best writes the best model",
 )
-OF_RESULT = {each.kind for each in (FEW_AVERAGES, UNTRAINED, WORSE)}
+CUT_OFF = Mistake(
+    "weight-cut-off",
+    "{name} reached {value:.3g}, and secure aggregation has cut it off at averaging.clip = {clip:g}",
+    "scale the inputs and targets, or train anew with --set averaging.clip={larger}",
+)
+OF_RESULT = {each.kind for each in (CUT_OFF, FEW_AVERAGES, UNTRAINED, WORSE)}
 """No correction of the script mends these, since the job is over."""
 
 
@@ -52,7 +58,14 @@ def result_fault(run: Path, charter: Charter) -> Mistake | None:
     if check is not None and check.is_rejected:  # First, so that allowing another kind does not hide it.
         worse = WORSE if may_have_classes(check.gain.metric) else WORSE_WITHOUT_CLASSES
         return worse.format(decline=decline_text(check, figures))
+    if cut_off := next((each for each in read_mistakes(run) if each.kind == CUT_OFF.kind), None):
+        return cut_off
     return _lack_of_training(run, charter, continues=figures.continues) if has_stops else None
+
+
+def note_cut_off(run: Path, cut_off: CutOff) -> None:
+    """Record that a weight of this member was cut off, for which `result_fault` refuses the result."""
+    add_mistake(run, CUT_OFF.format(**vars(cut_off), larger=cut_off.larger_clip))
 
 
 def is_allowed(run: Path, fault: Mistake | None) -> bool:

@@ -19,6 +19,7 @@ import trio
 
 from p2pfl.core.algorithm_traits import TRAITS, Traits
 from p2pfl.core.charter import Charter
+from p2pfl.core.cut_off import CutOff
 from p2pfl.core.errors import InvalidConfig, P2pflError, StoreFailed
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId, Round
@@ -56,6 +57,7 @@ from p2pfl.node.jobs.training.global_models import holds_global
 from p2pfl.node.jobs.training.kept_split import keep_record
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.recorder import Recorder
+from p2pfl.node.jobs.training.result_fault import note_cut_off
 from p2pfl.node.jobs.training.round_log import RoundLog
 from p2pfl.node.jobs.training.run_metrics import metrics_of, traffic
 from p2pfl.node.jobs.training.script.account import SPENT
@@ -334,6 +336,7 @@ class _Run:
             traits=charter.training.traits,
             join_round=charter.join_round,
             members_with_me=recorder.rounds.members_with_me,
+            note_cut_off=partial(note_cut_off, peer.home.run_path),
         )
         self.trainer_state = None  # It can be as large as the model, and the worker frees it after its first rounds.
 
@@ -553,6 +556,7 @@ class LocalTraining:
         traits: those of the algorithm.
         join_round: see `Charter.join_round`.
         members_with_me: see `RoundLog.members_with_me`.
+        note_cut_off: is told of a weight that secure aggregation cuts off.
     """
 
     def __init__(
@@ -569,7 +573,9 @@ class LocalTraining:
         traits: Traits = TRAITS["d-psgd"],
         join_round: int | None = None,
         members_with_me: Callable[[int], int] = lambda _: 0,
+        note_cut_off: Callable[[CutOff], None] = lambda _: None,
     ) -> None:
+        self._note_cut_off = note_cut_off
         self._members_with_me = members_with_me
         self._global_after = global_after
         self._traits = traits
@@ -628,6 +634,8 @@ class LocalTraining:
         if trained.note:
             events.append(Note(trained.note))
             self._warn(trained.note)
+            if (cut_off := self._trainer.cut_off) is not None:
+                self._note_cut_off(cut_off)
         self._take_snapshot(round)
         # The loss is computed without noise, so it is not reported if the gradients have noise.
         loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None

@@ -14,7 +14,7 @@ from p2pfl.node.disk.totals_file import carried_totals
 from p2pfl.node.jobs.training.script.account import unit_fault
 from p2pfl.node.jobs.training.script.link import NOT_SUMMED
 from p2pfl.node.jobs.training.script.messages import Answer, Evaluated, Hello, Request, Train, TrainAnswer
-from p2pfl.node.jobs.training.script.update_fault import update_fault
+from p2pfl.node.jobs.training.script.update_fault import Summed, update_fault
 from p2pfl.script.links.alone.plan import read_plan
 from p2pfl.script.links.alone.report import Measured, report
 from p2pfl.script.links.link import Link, Load
@@ -90,8 +90,10 @@ class AloneLink(LocalLink):
         if self._rounds_done:  # Only the first round begins from the same model as in the job.
             return
         parameters = [name for name in answer.tensors if name not in self._terms.buffers]
-        summed = [name for name in parameters if not is_personal(self._charter, name) and name not in self._own]
-        if fault := update_fault(Train(0, self.initial_model()), answer, self._charter, summed):
+        names = [name for name in parameters if not is_personal(self._charter, name) and name not in self._own]
+        initial = self.initial_model()
+        summed = Summed(names, initial, self._charter.averaging.clip)
+        if fault := update_fault(Train(0, initial), answer, self._charter, summed):
             raise RoundFailed(f"p2pfl.join: the job would end this script with: {fault}")
 
     def _check_evaluation(self, answer: Evaluated) -> None:

@@ -20,20 +20,21 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.loading.members import is_personal
+from p2pfl.learning.tensors.raw_tensor import read_raw_tensors
 from p2pfl.learning.tensors.tensor_names import some
 from p2pfl.learning.trainers.rounds import LocalResult
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.disk.federation import Federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
-from p2pfl.node.disk.run_files import REFUSED_FILE
+from p2pfl.node.disk.run_files import REFUSED_FILE, START_FILE
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.disk.warnings_file import add_warning, remove_warning
 from p2pfl.node.jobs.training.script.link import ScriptLink
 from p2pfl.node.jobs.training.script.messages import Hello, Refusal, Train, TrainAnswer
 from p2pfl.node.jobs.training.script.same_code import SameCode
 from p2pfl.node.jobs.training.script.same_values import SameValues
-from p2pfl.node.jobs.training.script.update_fault import update_fault
+from p2pfl.node.jobs.training.script.update_fault import Summed, update_fault
 from p2pfl.node.jobs.training.update_watch import UpdateWatch
 from p2pfl.node.network.transport import PeerTransport
 
@@ -90,7 +91,10 @@ class ScriptChecks:
         self._link = link
         self._record = record
         self._charter = charter = peer.federation.charter
-        self._summed = [name for name, _ in peer.trainer.model.named_parameters() if not is_personal(charter, name)]
+        summed = [name for name, _ in peer.trainer.model.named_parameters() if not is_personal(charter, name)]
+        continued = peer.home.run_path / START_FILE
+        initial = read_raw_tensors(continued if continued.exists() else peer.federation.model_path)
+        self._summed = Summed(summed, initial, charter.averaging.clip)
         self._noisy_buffers = [] if charter.budget is None else float_buffers(peer.trainer.model)
         self._same = SameValues(charter, peer.transport, neighbors)
         self._code = SameCode(charter, peer.transport, neighbors, self._warn)

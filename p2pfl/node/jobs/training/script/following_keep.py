@@ -26,12 +26,19 @@ class FollowingKeep:
         previous: the states that stand in for lost ones.
         folder: the peer's state folder.
         round: the round that they are of, from 0.
+        previous_round: the round that `previous` are of.
     """
 
     def __init__(
-        self, arriving: Future[KeptFile | None], previous: bytearray | KeptFile, folder: Path, round: int
+        self,
+        arriving: Future[KeptFile | None],
+        previous: bytearray | KeptFile,
+        folder: Path,
+        round: int,
+        previous_round: int,
     ) -> None:
-        self.round = round
+        self._round = round
+        self._previous_round = previous_round
         self.warning = LOST_KEEP.format(round=round_text(round))
         self._arriving = arriving
         self._states = previous
@@ -40,6 +47,10 @@ class FollowingKeep:
 
     def is_lost(self) -> bool:
         return self._arriving.result() is None
+
+    def round(self) -> int:
+        """Return the round that the states in `file` are of."""
+        return self._previous_round if self.is_lost() else self._round
 
     def file(self) -> KeptFile:
         """Return the states to store with the round."""

@@ -34,6 +34,7 @@ from p2pfl.learning.trainers.script_stopping import OWN_LOSS
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, layout
+from p2pfl.node.disk.answered_rounds import NO_ROUND, last_answered, note_answered
 from p2pfl.node.disk.kept_file import KeptFile
 from p2pfl.node.jobs.training.script.account import SPENT, BudgetSpent
 from p2pfl.node.jobs.training.script.following_keep import FollowingKeep
@@ -140,8 +141,8 @@ class ScriptSteps(LocalSteps):
         """The tensors that the script has last answered in half precision. It gets them in that dtype."""
         self.kept: bytearray | KeptFile | FollowingKeep = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
-        self._lost_keep: int | None = None
-        """The round whose `kept` was lost, until the next answer."""
+        self._kept_round = NO_ROUND
+        """The round that `kept` is of, unless that is a `FollowingKeep`."""
         self._notes: list[str] = []
         self._is_spent = False
         self._has_noted_spent = False
@@ -214,8 +215,11 @@ class ScriptSteps(LocalSteps):
             verify_finite(round, "loss", answer.loss)
         kept = cast("bytearray | Future[KeptFile | None]", answer.kept[0])  # It arrives in one piece.
         previous = self._arrived_keep()
-        self.kept = FollowingKeep(kept, previous, link.state_folder, round) if isinstance(kept, Future) else kept
-        self._lost_keep = None
+        if isinstance(kept, Future):
+            self.kept = FollowingKeep(kept, previous, link.state_folder, round, self._kept_round)
+        else:
+            self.kept, self._kept_round = kept, round
+        note_answered(link.state_folder.parent, round)
         self._hold({name: tensor_of(raw) for name, raw in answer.tensors.items() if name in self._held})
         self._halves = {name: _HALVES[raw.dtype] for name, raw in answer.tensors.items() if raw.dtype in _HALVES}
         self.untrained = frozenset(answer.untrained).intersection(self._layout.names)
@@ -249,10 +253,13 @@ class ScriptSteps(LocalSteps):
         return request, average
 
     def _request(self, model: Vector, round: int, link: ScriptLink, *, is_global: bool) -> Train:
-        kept = self._arrived_keep() if link.needs_kept_state else b""  # Only a newly connected script gets the states.
-        link.needs_kept_state = False
-        states = kept.content() if isinstance(kept, KeptFile) else kept
-        request = Train(round, self._tensors(model, link), states, is_global=is_global, lost_keep=self._lost_keep)
+        request = Train(round, self._tensors(model, link), is_global=is_global)
+        if link.needs_kept_state:  # Only a newly connected script gets the states.
+            link.needs_kept_state = False
+            kept = self._arrived_keep()
+            request.kept = kept.content() if isinstance(kept, KeptFile) else kept
+            answered = last_answered(link.state_folder.parent, before=round)
+            request.lost_keep = answered if answered > self._kept_round else None
         request.moment_names = self.moments.names
         if self.moments.average is not None:
             request.moments = RawTensor.of(self.moments.average)
@@ -265,9 +272,8 @@ class ScriptSteps(LocalSteps):
         if not isinstance(kept, FollowingKeep):
             return kept
         if kept.is_lost():
-            self._lost_keep = kept.round
             self._notes.append(kept.warning)
-        self.kept = kept.file()
+        self.kept, self._kept_round = kept.file(), kept.round()
         return self.kept
 
     def take_note(self) -> str:
@@ -313,15 +319,18 @@ class ScriptSteps(LocalSteps):
         """Return what `restore` takes, under the keys of any loop's checkpoint."""
         loop: dict[str, object] = {}
         kept = self.kept
+        kept_round: str | Later = str(self._kept_round)
         if isinstance(kept, FollowingKeep):
             loop["kept"] = Later(lambda: kept.file().digest)
+            kept_round = Later(lambda: str(kept.round()))
         elif isinstance(kept, KeptFile):
             loop["kept"] = kept.digest
         elif kept:
             loop["kept"] = torch.frombuffer(kept, dtype=torch.uint8)
         held = {name: tensor for name, tensor in self._held.items() if name in self._saved}
         untrained = {"untrained": sorted(self.untrained)} if self.untrained else {}
-        return {"loop": loop, "kept": {}, "set": {}, "held": held, "global_averages": self.global_averages, **untrained}
+        counts = {"global_averages": self.global_averages, "kept_round": kept_round}
+        return {"loop": loop, "kept": {}, "set": {}, "held": held, **counts, **untrained}
 
     def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
         """See `LocalSteps.restore`. The script gets its states with its first round."""
@@ -333,6 +342,7 @@ class ScriptSteps(LocalSteps):
         restore_trainer()
         self._hold(held)
         self.global_averages = int(values.get("global_averages", 0))  # Checkpoints up to 0.6.0 lack it.
+        self._kept_round = int(values.get("kept_round", NO_ROUND))  # Checkpoints up to 0.12.0 lack it.
         self.untrained = frozenset(values.get("untrained", ()))
         if isinstance(kept := loop.get("kept"), Tensor):
             self.kept = bytearray(kept.numpy().data)

@@ -1,6 +1,7 @@
 """Finds what is wrong with a script's update before the trainer gets it, so that a corrected script can replace it."""
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -8,10 +9,12 @@ from numpy.typing import NDArray
 
 from p2pfl.core.arrays import extremes
 from p2pfl.core.charter import Charter
+from p2pfl.core.cut_off import CutOff
 from p2pfl.core.terms.averaging import ROOM
 from p2pfl.core.text import round_text
 from p2pfl.core.vector_layout import moments_length
 from p2pfl.crypto.loops import magnitude
+from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.script.messages import Train, TrainAnswer
 
 _ADVICE = (
@@ -20,8 +23,30 @@ _ADVICE = (
 _LARGEST = float(np.finfo(np.float32).max)
 
 
-def update_fault(request: Train, answer: TrainAnswer, charter: Charter, summed: list[str]) -> str | None:
-    """Return why the peer refuses an update; None if it takes it. `summed` names the parameters that members share."""
+class Summed:
+    """The parameters that members share, with their `initial` tensors. Of a large initial value, the change is sent."""
+
+    def __init__(self, names: list[str], initial: Mapping[str, RawTensor], clip: float) -> None:
+        self.names = names
+        self._initial = initial
+        self._least_center = ROOM * clip
+        self._largest_centers: dict[str, float] = {}
+
+    def center(self, name: str) -> NDArray[np.float64]:
+        """Return what is subtracted from a tensor before it is sent."""
+        values = self._initial[name].numbers().astype(np.float64)
+        return np.where(np.abs(values) > self._least_center, values, 0)
+
+    def largest_center(self, name: str) -> float:
+        """Return the largest absolute value in `center`."""
+        if name not in self._largest_centers:
+            largest = _magnitude(self._initial[name].numbers().reshape(-1))
+            self._largest_centers[name] = largest if largest > self._least_center else 0.0
+        return self._largest_centers[name]
+
+
+def update_fault(request: Train, answer: TrainAnswer, charter: Charter, summed: Summed) -> str | None:
+    """Return why the peer refuses an update; None if it takes it."""
     fault = _fault(request, answer, charter, summed)
     return None if fault is None else f"the peer has refused the update of {round_text(request.round)}: {fault}"
 
@@ -30,7 +55,7 @@ def _magnitude(values: NDArray[Any]) -> float:
     return float(magnitude(values) if values.dtype == np.float32 else np.abs(extremes(values)).max())
 
 
-def _fault(request: Train, answer: TrainAnswer, charter: Charter, summed: list[str]) -> str | None:
+def _fault(request: Train, answer: TrainAnswer, charter: Charter, summed: Summed) -> str | None:
     if answer.loss is not None and not math.isfinite(answer.loss):
         return f"training diverged, and the loss is {answer.loss}; {_advice_on_divergence(request, charter)}"
     length = sum(moments_length(request.tensors[name].shape) for name in request.moment_names)
@@ -43,22 +68,28 @@ def _fault(request: Train, answer: TrainAnswer, charter: Charter, summed: list[s
             # An attention mask may have been infinite from the start.
             if not largest[name] <= _LARGEST and np.isfinite(request.tensors[name].numbers()).all():
                 return f"training diverged, and {name} is not finite; {_advice_on_divergence(request, charter)}"
-    # Later, another member's false average could be the cause. The trainer then cuts values off, and warns.
-    if request.round > 0 or charter.averaging.masks == "off":
+    # Under DP, the others would learn from a stop that a row has moved a weight. Such a result is refused at the end.
+    if charter.averaging.masks == "off" or (request.round > 0 and charter.privacy is not None):
         return None
+    if (cut_off := _cut_off(request, answer, charter, summed, largest)) is None:
+        return None
+    return f"{cut_off}; if the model needs such a weight, cancel the job, and {cut_off.advice}; otherwise {_ADVICE}"
+
+
+def _cut_off(
+    request: Train, answer: TrainAnswer, charter: Charter, summed: Summed, largest: Mapping[str, float]
+) -> CutOff | None:
+    """Return a value that would be cut off, given the `largest` absolute value in each trained tensor."""
     clip = charter.averaging.clip
-    names = [name for name in summed if name in largest]
-    if not (large := [name for name in names if largest[name] > clip]):
+    names = [name for name in summed.names if math.isfinite(largest.get(name, math.inf))]
+    if not (large := [name for name in names if largest[name] + summed.largest_center(name) > clip]):
         return None
     scale = _clipping_scale(request, answer, names, charter.training.clip_norm)
     for name in large:
         start = request.tensors[name].numbers().astype(np.float64)
-        # Of a value that begins large, only the change is sent.
-        sent = np.where(np.abs(start) > ROOM * clip, 0, start) + scale * (answer.tensors[name].numbers() - start)
-        if (reached := np.abs(sent).max()) > clip:
-            return (
-                f"{name} reached {reached:.3g}, beyond averaging.clip = {clip:g}; {_ADVICE}, or agree on a larger clip"
-            )
+        sent = start - summed.center(name) + scale * (answer.tensors[name].numbers() - start)
+        if (reached := float(np.abs(sent).max())) > clip:
+            return CutOff(name, reached, clip)
     return None
 
 
