@@ -1,15 +1,16 @@
-"""Writes the totals and the shared metrics of a script's model beside its exported file."""
+"""Writes the inputs, the totals and the shared metrics of a script's model beside its exported file."""
 
 from pathlib import Path
 
 import numpy as np
 
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.terms.shared import TOTALS_FILE
 from p2pfl.core.text import printable
+from p2pfl.models.input_export import exported_inputs, exported_totals
 from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF
 from p2pfl.node.disk.shared_values import FinalEvaluation, evaluations_in, final_evaluation
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.disk.totals_file import totals_content
 from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, evaluation_lines, metrics_content
 from p2pfl.report.trained_model import MemberModel
 
@@ -24,7 +25,8 @@ def export_shared(path: Path, trained: MemberModel) -> list[str]:
         return []
     totals_path = _beside(path, TOTALS_FILE)
     metrics_path = _beside(path, METRICS_FILE)
-    for earlier in (totals_path, metrics_path):
+    inputs_path = _beside(path, INPUTS_FILE)
+    for earlier in (totals_path, metrics_path, inputs_path):
         if earlier.is_file():
             earlier.unlink()
     is_site_model = OWN_STATISTICS_OF in trained.origin  # The shared metrics are those of the averaged statistics.
@@ -33,9 +35,12 @@ def export_shared(path: Path, trained: MemberModel) -> list[str]:
     if evaluation is not None:
         write_atomic(metrics_path, metrics_content(charter, evaluation))
         lines.append(f"{metrics_path}: these metrics")
+    home = trained.peer.home
+    if charter.model.inputs is not None:
+        write_atomic(inputs_path, exported_inputs(charter, home.charter_path.parent, home.run_path))
+        lines.append(f"{inputs_path}: the model's columns, their statistics, and its categories and classes")
     if charter.shared_statistics:
-        home = trained.peer.home
-        write_atomic(totals_path, totals_content(charter, home.charter_path.parent, home.run_path))
+        write_atomic(totals_path, exported_totals(charter, home.charter_path.parent, home.run_path))
         lines.append(f"{totals_path}: the totals of secure_sum with which the model was trained")
     return [printable(line) for line in lines]
 

@@ -22,6 +22,7 @@ from p2pfl.script.comparison import Curve
 from p2pfl.script.mistakes.short_files import failed_save
 from p2pfl.script.role import EVENTS_FILE, Gate, Role
 from p2pfl.script.trial.batch_loop import BatchLoop
+from p2pfl.script.trial.units import Unit
 from p2pfl.script.warning import OF_PEER
 from p2pfl.trial.starter import Starter
 from p2pfl.trial.union import Collected
@@ -131,6 +132,8 @@ class Record:
     """Whether the script has taken them, so that `own_metrics` are those of the model that it saves."""
     best_round: int | None = None
     """The rounds of the model that a baseline keeps by `training.monitor`."""
+    unit: Unit | None = None
+    """That of its main metric, if the script has summed statistics, and the metric has one."""
     inputs: str | None = None
     """The hash of the list of inputs that the first copy has written."""
     collected: Collected = field(default_factory=Collected)
@@ -278,6 +281,8 @@ class Copy:
                 record.inputs = event["sha256"]
             case "collected":
                 record.collected.note(event)
+            case "probed":
+                record.unit = Unit(*event["unit"])
             case "summed":
                 record.statistics = event["statistics"]
             case "described":

@@ -241,7 +241,9 @@ class History:
 
     def _check_production(self, name):
         if job := self._deployed.get(name):
-            self.sites.until(lambda: has_model(production(name), job, name), f"{name} has deployed {job.id}")
+            self.sites.until(
+                lambda: has_model(production(name, "model.pt"), job, name), f"{name} has deployed {job.id}"
+            )
         else:
             assert not production(name).exists()
         queues = read_queues(self.sites[name].file.folder).values()

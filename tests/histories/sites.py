@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from p2pfl.node.consortium.followed_commands import is_followed
+from p2pfl.script.launch.result_file import RESULT_FILE
 from tests.docs.deploy_hook import hook_command
 from tests.histories.problem import DATASETS, MEMBERS
 from tests.living import Living, make_consortium
@@ -23,14 +24,12 @@ _ADVICE = re.compile(
 """A command with a member's folder. Without one, a message only mentions it."""
 
 
-def production(name):
-    return Path(f"production-{name}", "model").absolute()
+def production(name, file=RESULT_FILE):
+    return Path(f"production-{name}", "current", file).absolute()
 
 
 class Sites(Living):
     members = MEMBERS
-    deploys_scripts_file = True
-    """The hook then fails if a script has saved under another name."""
 
     def __init__(self, python, p2pfl):
         self._python, self._p2pfl = python, p2pfl
@@ -54,7 +53,7 @@ class Sites(Living):
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind(("127.0.0.1", 0))
         address = (f"/ip4/127.0.0.1/tcp/{held.getsockname()[1]}",)
-        notices = {"command": tuple(hook_command(production(name), takes_scripts_file=self.deploys_scripts_file))}
+        notices = {"command": tuple(hook_command(production(name).parent))}
         return {"listen": address, "announce": address, "stop_seconds": 2.0, "notices": notices}
 
     def spawn(self, log, *words):

@@ -63,8 +63,6 @@ for epoch in federation:
 class Members(Sites):
     """Each follows with a script of its own."""
 
-    deploys_scripts_file = False
-
     def follow(self, name):
         self.stop_followers(name)
         words = ("run", f"{name}.py", "--config", name, "--follow", "--dataset", "default", "--", name)

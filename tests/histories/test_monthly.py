@@ -38,7 +38,6 @@ def deployed(name):
 
 class Members(Sites):
     members = tuple(TRAINING_ROWS)
-    deploys_scripts_file = False
 
     def _settings(self, name):
         """Also keep each notification, once the hook has succeeded."""

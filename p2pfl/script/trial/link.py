@@ -45,8 +45,10 @@ from p2pfl.script.saving import save_model
 from p2pfl.script.trial.baseline import BaselineLink, baseline_sum
 from p2pfl.script.trial.batch_loop import batch_loop
 from p2pfl.script.trial.buffer_watch import BufferWatch
+from p2pfl.script.trial.own_estimators import name_later_estimators
 from p2pfl.script.trial.seeding import seed_generators
 from p2pfl.script.trial.sketch import sketch_of
+from p2pfl.script.trial.units import Measure, measure_unit, metric_with_unit
 
 _INITIAL_WRITES = 8
 """An initialization writes a parameter at most so often, and each step of an optimizer once. A guess."""
@@ -159,6 +161,7 @@ class TrialLink:
         self._round_steps = RoundSteps()
         self._optimizers: set[type] = set()
         self._is_reseeded = False
+        self._probe: tuple[Weights, Measure] | None = None
         self.before_training: Callable[[], None] = lambda: None
         self._buffers = BufferWatch(terms, {} if role.mode == "federated" else {**inner.initial_model(), **own_buffers})
         role.tell("watched", unchanged=self._buffers.unchanged)
@@ -174,6 +177,16 @@ class TrialLink:
             is_sgd = is_instance(optimizer, "torch.optim", "SGD")
             has_momentum = any(group.get("momentum") or group.get("betas", (0,))[0] for group in optimizer.param_groups)
             self._role.tell("stepped", is_sgd=is_sgd, has_momentum=has_momentum)
+
+    def probe_unit(self, weights: Weights, measure: Measure) -> None:
+        """For a script that has summed statistics: measure its main metric's unit after its first evaluation."""
+        if self._role.mode != "centralized" and not (self._role.is_private or self._role.describes):
+            self._probe = weights, measure
+
+    def _tell_unit(self, metrics: Mapping[str, float]) -> None:
+        probe, self._probe = self._probe, None
+        if probe is not None and (metric := metric_with_unit(metrics, self.terms().charter.training)):
+            self._role.tell("probed", unit=measure_unit(metric, metrics[metric], *probe))
 
     def terms(self) -> Terms:
         return self._inner.terms()
@@ -195,6 +208,7 @@ class TrialLink:
             self._measure(self._request, answer)  # first, because sending overwrites the request's tensors
         elif isinstance(answer, Evaluated):
             self._role.tell("timed_evaluation", seconds=time.monotonic() - self._requested_at)
+            self._tell_unit(answer.metrics)
         request = self._inner.exchange(answer, load)
         if isinstance(request, Train) and self._probed:
             request.moment_names = self._probed
@@ -249,6 +263,8 @@ class TrialLink:
         tensors = self._inner.load_last_average(load)
         self._tell_sketch(None, tensors)
         self._role.wait_at("leave")  # After their loops, all copies may save to the same file.
+        if self._role.mode == "federated":
+            name_later_estimators()
         return tensors
 
     def store_note(self, note: Note) -> None:

@@ -130,19 +130,21 @@ def test_the_queue_of_an_earlier_release_is_sent_but_a_backups_deploys_nothing(r
 
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
-@pytest.mark.parametrize(("takes_scripts_file", "name"), [(False, "result"), (True, "model.pt")])
-def test_the_manuals_hook_deploys_only_the_newest_result_of_a_training(tmp_path, takes_scripts_file, name):
-    production = tmp_path / "in production" / "model"
-    command = hook_command(production, takes_scripts_file=takes_scripts_file)
+def test_the_manuals_hook_deploys_only_the_newest_result_of_a_training_with_all_its_files(tmp_path):
+    production = tmp_path / "in production" / "current"
+    command = hook_command(production)
+    names = ("p2pfl-result.safetensors", "p2pfl-result.inputs.json", "classes.json")
     for day, job in enumerate(("jan", "feb", "mar"), 1):
         (tmp_path / job).mkdir()
-        (tmp_path / job / name).write_text(job)
-        os.utime(tmp_path / job / name, (day * 86_400,) * 2)
+        for name in names:
+            (tmp_path / job / name).write_text(job)
+            os.utime(tmp_path / job / name, (day * 86_400,) * 2)
 
     def notify(job, **values):
         line = ended(job, **values).model_dump_json()
         code = subprocess.run(command, input=line, text=True, cwd=tmp_path, check=False).returncode
-        return code, production.read_text()
+        (deployed,) = {(production / name).read_text() for name in names}
+        return code, deployed
 
     assert notify("feb") == (0, "feb")
     assert notify("feb") == (0, "feb")

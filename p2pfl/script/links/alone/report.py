@@ -7,9 +7,10 @@ import statistics
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms.shared import EXAMPLES
-from p2pfl.core.text import counted
+from p2pfl.core.text import counted, printable
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.trial_files import RESULT_FILE
@@ -19,6 +20,7 @@ from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, local_only, mo
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
 from p2pfl.script.links.alone.plan import Plan
 from p2pfl.script.own_results import has_own_lists
+from p2pfl.script.trial.units import Unit, metric_with_unit, other_unit_text
 
 
 @dataclass
@@ -53,7 +55,7 @@ def report(folder: Path, plan: Plan, measured: Measured) -> list[str]:
         notes.append("the job has no result here yet; once it has, this command prints that beside the baseline")
     else:
         own = own.beside(federated)
-        if other_data := _other_data(own):
+        if other_data := _other_data(own) or _other_unit(own, plan.terms.charter):
             notes.append(other_data)
         else:
             gain = own.gain(training)
@@ -99,6 +101,14 @@ def _other_data(own: Comparison) -> str:
         f"warning: this run has validated on {alone:.0f} examples, and the job on {job:.0f}, so they are not compared; "
         "give the script the data and the arguments that it had in the job"
     )
+
+
+def _other_unit(own: Comparison, charter: Charter) -> str:
+    """Return a warning if own totals have changed the initial model's error, as when they scale the target."""
+    if not charter.shared_statistics or not (metric := metric_with_unit(own.final("local-only"), charter.training)):
+        return ""
+    alone, job = (Unit(metric, own.series(row, metric).get(0, math.nan)) for row in ("local-only", "federated"))
+    return "" if alone.equals(job) else f"warning: {other_unit_text(printable(metric))}"
 
 
 def _keep(run: Path, baseline: LocalBaseline) -> list[str]:
