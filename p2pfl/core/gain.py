@@ -6,12 +6,13 @@ that `benchmarks/accuracy.py` counts.
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from statistics import NormalDist
 from typing import Literal
 
-from p2pfl.core.metrics import Mode, usual_mode, words_of
+from p2pfl.core.metric_kinds import Scale, scales_of
+from p2pfl.core.metrics import Mode, plain_name, words_of
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import counted, figure_text, printable
 
@@ -25,19 +26,13 @@ LEAST_POINTS = 1
 LEAST_SHARE = 0.02
 """A smaller difference, in points or as a share of the value, is not called clear on any number of examples."""
 _EXAMPLE_WEIGHTS = {
-    **dict.fromkeys(("dice", "iou", "miou", "jaccard", "ssim"), 2),
-    **dict.fromkeys(("auc", "auroc", "balanced", "specificity"), 0.25),
+    **dict.fromkeys(("dice", "dsc", "iou", "miou", "jaccard", "ssim"), 2),
+    **dict.fromkeys(("auc", "auroc", "rocauc", "balanced", "specificity"), 0.25),
     **dict.fromkeys(("auprc", "ap", "f1", "precision", "recall", "sensitivity", "mcc", "kappa"), 0.1),
 }
 """How much an example counts. An image's overlap is a mean itself; the other metrics rest on the rarer class."""
 _TAILS = 1.5
 """Widens the standard error of a loss, of which a few examples make up much."""
-_RATES = frozenset(("error", "err", "wer", "cer", "brier", "ece"))
-_ERRORS = frozenset(("error", "err", "wer", "cer", "mse", "rmse", "mae", "mape"))
-"""Scores that are best when low."""
-_ONE_SIDED = frozenset(("precision", "recall", "sensitivity", "specificity", "ece", "class"))
-"""An untrained model can be perfect by these, as when it calls every example positive."""
-_NO_RATES = frozenset(("loss", "squared", "absolute", "reward", "psnr", "r2"))
 _MOST_SPREAD = 4
 """The largest standard deviation of the examples' losses, over their mean."""
 
@@ -79,7 +74,7 @@ class Gain:
         return "gains" if self.errors > 0 else "loses"
 
     def to_json(self) -> dict[str, object]:
-        """Return the verdict for programs. A value that is not finite becomes None."""
+        """Return the comparison for programs. A value that is not finite becomes None."""
         values = {"local_only": self.before, "federated": self.after}
         finite = {key: value if math.isfinite(value) else None for key, value in values.items()}
         return {"outcome": self.outcome, "metric": self.metric, **finite, "examples": self.examples}
@@ -91,24 +86,6 @@ class Gain:
         examples = "an unknown number of examples" if self.examples is None else counted(self.examples, "example")
         figures = f"{printable(self.metric)} {figure_text(self.after)} against {figure_text(self.before)} {baseline}"
         return f"{verdict}: {figures} ({change}), on {examples}"
-
-
-def modes_of(names: Collection[str], monitor: str | None = None, mode: Mode | None = None) -> dict[str, Mode]:
-    """Return the directions of the metrics that may decide: the monitored one first, then scores, and then losses."""
-    modes = {name: known for name in names if (known := mode if name == monitor else _deciding_mode(name))}
-
-    def rank(name: str) -> tuple[bool, ...]:
-        is_loss = modes[name] == "min" and not words_of(name) & _ERRORS
-        return name != monitor, modes[name] == "min", is_loss, name != "loss" or not is_loss
-
-    return {name: modes[name] for name in sorted(modes, key=rank)}
-
-
-def _deciding_mode(name: str) -> Mode | None:
-    words = words_of(name)
-    mode = usual_mode(name)
-    is_one_sided = words & _ONE_SIDED and not words & {"average", "macro", "mean"}
-    return None if is_one_sided or (mode == "min" and "norm" in words) else mode
 
 
 def gain_of(
@@ -135,42 +112,51 @@ def gain_of(
     ]
     if not names:
         return None
+    name = names[0]
+    scale, *_ = scales_of(name, modes[name], (before[name], after[name]), after[name])
+    return gain_in(name, modes[name], scale, before, after, initial=initial, comparisons=comparisons)
+
+
+def gain_in(
+    name: str,
+    mode: Mode,
+    scale: Scale,
+    before: Mapping[str, float],
+    after: Mapping[str, float],
+    *,
+    initial: Mapping[str, float] | None = None,
+    comparisons: int = 1,
+) -> Gain:
+    """Return the gain in one metric, which both models have. The other arguments are those of `gain_of`."""
     counts = [int(each[EXAMPLES]) for each in (before, after) if 1 <= each.get(EXAMPLES, 0) < math.inf]
     examples = min(counts, default=None)
-    name = names[0]
-    full = _full_value(name, modes[name], before[name], after[name])
-    start = (initial or {}).get(name, math.nan)
-    errors = _in_errors(name, before[name], after[name], start, examples or ASSUMED_EXAMPLES, full)
-    if not math.isfinite(before[name] + after[name]):  # One of the two models has diverged.
-        errors = math.inf if math.isfinite(after[name]) else -math.inf
-    elif modes[name] == "min":
-        errors = -errors
+    if math.isfinite(before[name] + after[name]):
+        start = (initial or {}).get(name, math.nan)
+        higher = _in_errors(name, before[name], after[name], start, examples or ASSUMED_EXAMPLES, scale)
+        errors = higher if mode == "max" else -higher
+    else:  # One of the two models has diverged, or is perfect in decibels.
+        is_better = math.isfinite(after[name]) or (mode == "max" and after[name] == math.inf)
+        errors = math.inf if is_better else -math.inf
     needed = NormalDist().inv_cdf(1 - FALSE_ALARMS / (2 * comparisons))
-    return Gain(name, modes[name], before[name], after[name], examples, full, errors, needed)
+    full = scale.unit if scale.kind == "rate" else None
+    return Gain(name, mode, before[name], after[name], examples, full, errors, needed)
 
 
-def _full_value(name: str, mode: Mode, before: float, after: float) -> float | None:
-    words = words_of(name)
-    is_rate = usual_mode(name) == "max" or (mode == "min" and bool(words & _RATES))
-    if not is_rate or words & _NO_RATES or not (-1 <= before <= 100 and -1 <= after <= 100):
-        return None
-    if max(before, after) <= 1:
-        return 1
-    return 100 if mode == "max" else None
-
-
-def _in_errors(name: str, before: float, after: float, start: float, examples: float, full: float | None) -> float:
+def _in_errors(name: str, before: float, after: float, start: float, examples: float, scale: Scale) -> float:
     """Return by how many standard errors `after` is higher."""
-    words = words_of(name)
-    if full is not None:
+    if scale.kind == "rate":
+        words = {*words_of(name), plain_name(name)}
         examples *= min((_EXAMPLE_WEIGHTS[word] for word in words & _EXAMPLE_WEIGHTS.keys()), default=1)
         # No mean of values from 0 to 1 varies more than a proportion. Two more examples keep 0 and 1 uncertain.
-        one, other = ((max(value, 0) / full * examples + 1) / (examples + 2) for value in (before, after))
+        shares = (min(max(value / scale.unit, 0), 1) for value in (before, after))
+        one, other = ((share * examples + 1) / (examples + 2) for share in shares)
         return (other - one) / math.sqrt((one * (1 - one) + other * (1 - other)) / (examples + 2))
-    if "r2" in words:  # Its distance from 1 is a squared error.
+    if scale.kind == "r2":  # Its distance from 1 is a squared error.
         deviation = math.hypot(1 - before, 1 - after)
-    elif "psnr" in words:  # A squared error in decibels.
+    elif scale.kind == "decibels":
         deviation = math.sqrt(2) * 10 / math.log(10)
+    elif scale.kind == "signed":
+        deviation = max(math.hypot(before, after), scale.unit)
     else:
         deviation = math.hypot(_deviation(before, start), _deviation(after, start))
     return (after - before) * math.sqrt(examples) / (_TAILS * deviation) if deviation else 0.0

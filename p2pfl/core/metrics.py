@@ -25,13 +25,31 @@ _OF_A_METRIC = re.compile(r".(var|variance|spread|disparity|reduction|decrease|i
 """Nor does one that ends so, as `accuracy_variance` and `error_reduction` do. `variance_loss` is a loss."""
 _NORM = re.compile(r"norm[\W_]*(sq|sqr|squared|2|mean|avg|max)?$|grad\w*norm|norm\w*grad", re.IGNORECASE)
 """In `acc_norm` and `norm_score`, the word means normalized."""
-_WITHOUT_CLASSES = frozenset(("r2", "mse", "rmse", "rmsle", "mae", "mape", "smape", "psnr", "ssim", "reward"))
+_WHOLE_NAMES: Mapping[Mode, str] = {
+    "min": "misclassification(rate)?|eer|crps|nrmse|msle|rmspe|wape|mase|medae|fid",
+    "max": r"top(\d+|k)|cindex|concordance(index)?|(ndcg|mrr|hitrate|hits)(at)?(\d*|k)|dsc|rocauc|prauc|aucpr|aupr|"
+    r"(pearson|spearman|kendall)(s?r|rho|tau|corr|corrcoef|correlation)?|correlation|f1|f2|fbeta|fmeasure|r2|"
+    "rsquared|matthews(corrcoef|correlation)?|exactmatch|loglik(elihood)?|meteor|chrf|bacc|qwk",
+}
+"""These count only as a whole `plain_name`: `top1_confidence` has no direction."""
+_AROUND_A_NAME = re.compile("val|valid|validation|eval|test|dev|train|mean|avg|macro|micro|weighted|binary")
+_WITHOUT_CLASSES = frozenset(
+    {"r2", "rsquared", "mse", "rmse", "nrmse", "msle", "rmsle", "mae", "medae", "mape", "smape", "rmspe", "wape"}
+    | {"mase", "crps", "psnr", "ssim", "reward", "pearson", "pearsonr", "spearman", "spearmanr", "correlation"}
+    | {"squared", "absolute", "abs", "relative", "reconstruction", "l1", "l2"}
+)
 
 
 def words_of(name: str) -> set[str]:
     """Return the words of a name such as `val/BinaryAUROC`, in lower case."""
     spaced = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name)
     return set(re.findall(r"[a-z0-9]+", f"{name} {spaced}".lower()))
+
+
+def plain_name(name: str) -> str:
+    """Return a name without its stage, its separators and a final `score`: `val/C-Index` gives `cindex`."""
+    words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).lower())
+    return "".join(word for word in words if not _AROUND_A_NAME.fullmatch(word)).removesuffix("score")
 
 
 def usual_mode(name: str, *, in_charter: bool = False) -> Mode | None:
@@ -48,14 +66,16 @@ def usual_mode(name: str, *, in_charter: bool = False) -> Mode | None:
         return "min"
     known = _IN_CHARTERS if in_charter else _USUAL
     modes = [mode for mode, pattern in known.items() if any(re.fullmatch(pattern, word) for word in words)]
-    if not modes and not in_charter and _NORM.search(name):
-        return "min"
+    if not modes and not in_charter:
+        if _NORM.search(name):
+            return "min"
+        modes = [mode for mode, pattern in _WHOLE_NAMES.items() if re.fullmatch(pattern, plain_name(name))]
     return modes[0] if len(modes) == 1 else None
 
 
 def may_have_classes(metric: str) -> bool:
     """Return False if a metric's name shows that the model predicts amounts, or learns by reinforcement."""
-    return not words_of(metric) & _WITHOUT_CLASSES
+    return not {*words_of(metric), plain_name(metric)} & _WITHOUT_CLASSES
 
 
 def less_is_better(metric: str, declared: Collection[str] = ()) -> bool:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from safetensors.numpy import load_file
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.gain import modes_of
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import counted, printable
 from p2pfl.gossip.consortium.results import ReportedModels

@@ -5,8 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pfl.core.gain import Gain, gain_of, modes_of
-from p2pfl.core.metrics import usual_mode
+from p2pfl.core.gain import Gain, gain_of
+from p2pfl.core.metric_kinds import modes_of
+from p2pfl.core.metrics import Mode, usual_mode
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import figure_text, printable, table_lines
@@ -30,12 +31,14 @@ class Comparison:
         kept: by row, the metrics of the model that `training.monitor` has chosen in place of the last one.
         means: the metrics that are means of the sites' figures, and so may differ from the pooled ones.
         remarks: by row, what the table says after its figures.
+        better: the directions that the script has given.
     """
 
     curves: Mapping[str, Curve]
     kept: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
     means: Sequence[str] = field(default=(), kw_only=True)
     remarks: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    better: Mapping[str, Mode] = field(default_factory=dict, kw_only=True)
 
     @property
     def metrics(self) -> list[str]:
@@ -60,24 +63,26 @@ class Comparison:
         """Return what one site's federated model gains over its local-only one; None if that cannot be judged."""
         if not (self.curves.get("local-only") and self.curves.get("federated")):
             return None
-        modes = modes_of(self.metrics, training.monitor, training.mode)
+        modes = modes_of(self.metrics, training.monitor, training.mode, self.better)
         initial = self.curves["local-only"].get(0)
         return gain_of(
             self.final("local-only"), self.final("federated"), modes, initial=initial, comparisons=comparisons
         )
 
     def best(self, row: str, metric: str) -> float | None:
-        """Return the best value after any round; None if the metric's name does not say which way is better."""
+        """Return the best value after any round; None if it is unknown which way is better."""
         values = [value for rounds, value in self.series(row, metric).items() if rounds and math.isfinite(value)]
         if math.isfinite(kept := self.kept.get(row, {}).get(metric, math.nan)):
             values.append(kept)  # Baselines keep different rounds, so their mean can beat that of each round.
-        if (mode := usual_mode(metric)) is None:
+        if (mode := self.better.get(metric) or usual_mode(metric)) is None:
             return None
         return min(values, default=None) if mode == "min" else max(values, default=None)
 
     def beside(self, other: Comparison) -> Comparison:
         """Return the rows of both."""
-        return Comparison({**self.curves, **other.curves}, kept={**self.kept, **other.kept})
+        return Comparison(
+            {**self.curves, **other.curves}, kept={**self.kept, **other.kept}, better={**self.better, **other.better}
+        )
 
     def cell(self, row: str, metric: str) -> str:
         last = figure_text(self.last(row, metric))

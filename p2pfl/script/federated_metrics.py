@@ -11,6 +11,7 @@ from p2pfl.core.text import counted
 from p2pfl.core.trace import Evaluated, Event, PeerFinished
 from p2pfl.node.disk.shared_values import evaluations_in, final_evaluation
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.jobs.training.own_result import declared_in
 from p2pfl.node.monitoring.shared_metrics import means_of
 from p2pfl.script.comparison import Comparison, Curve, until
 
@@ -29,10 +30,10 @@ def own_metrics_in(run: Path, training: TrainingTerms) -> Comparison | None:
     final = curve.pop(end, {})  # It follows rounds that only average.
     if (best_round := best_round_in(run, training)) is None:
         trained = min(end, training.rounds)
-        return Comparison({"federated": until(curve, trained) | {trained: final}})
+        return Comparison({"federated": until(curve, trained) | {trained: final}}, better=declared_in(run))
     trained = evaluations_in(run)[-1].rounds
     curve = {best_round: final} | until(curve, trained)  # `evaluate_every` may have skipped that round.
-    return Comparison({"federated": curve}, kept={"federated": final or curve[best_round]})
+    return Comparison({"federated": curve}, kept={"federated": final or curve[best_round]}, better=declared_in(run))
 
 
 def _events_in(run: Path) -> Iterator[Event]:

@@ -9,6 +9,7 @@ from p2pfl.learning.flower_app import PARTITION_ID, Arrays, FlowerApp
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.joined import join
+from p2pfl.script.model.weights import DefaultEvaluate
 from p2pfl.script.role import Role, own_role
 
 _EMPTY: Mapping[str, Any] = MappingProxyType({})
@@ -39,7 +40,7 @@ def join_flower(
             copy's own in a trial. Elsewhere they are 0 and 1, so that a member trains on all its data.
         train_config: what the record `config` has for training, beside `server-round`.
         evaluate_config: the same for evaluating.
-        options: `examples`, `job`, `same` and `compare_code`, as for `p2pfl.join`.
+        options: `examples`, `job`, `same`, `better` and `compare_code`, as for `p2pfl.join`.
 
     Raises:
         InvalidConfig: the folder, the charter, the model or the app's reply does not fit.
@@ -51,7 +52,9 @@ def join_flower(
     def evaluate(average: Any) -> dict[str, float]:
         return flower.evaluate(_arrays_of(average), evaluate_config)
 
-    with join(folder, model, keep=[flower], evaluate=evaluate, **options) as federation:
+    with join(
+        folder, model, keep=[flower], evaluate=DefaultEvaluate(evaluate, runs_always=True), **options
+    ) as federation:
         for round in federation:
             trained, loss = flower.train(_arrays_of(federation.model), round, train_config)
             if role is not None and flower.node_config.is_partition_read:

@@ -1,5 +1,6 @@
 """Ends a script's job: runs the passes that its loop still lacks, loads the result, and fails if that is unusable."""
 
+import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,7 @@ class JobEnd:
         self._session = session
         self._statistics = statistics
         self._load = load
+        self._has_ended = False
         self._has_rejected = False
 
     def remaining_rounds(self, last_round: int | None) -> Iterator[int]:
@@ -50,12 +52,18 @@ class JobEnd:
         outcome = session.link.outcome()
         if outcome.needs_evaluation and session.evaluation.is_on:
             session.store_note(LateMetrics(session.evaluation.evaluate(Evaluate(), "the job's result").metrics))
+            session.evaluation.note_terms()
             outcome = session.link.outcome()
         self._statistics.tell_trial(session.evaluation, self._load, last_model)
         session.weights.note_result()
         session.watch.end_loop()
         session.evaluation.end(session.link)
-        if outcome.fault is not None and not self._has_rejected:  # A trainer's callback comes here again.
+        if self._has_ended:  # A trainer's callback comes here again.
+            return
+        self._has_ended = True
+        if outcome.check_line and session.is_first_rank:
+            sys.stderr.write(f"p2pfl.join: {outcome.check_line}\n")
+        if outcome.fault is not None:
             self._has_rejected = True
             self._reject(outcome.fault)
 
@@ -94,7 +102,7 @@ class JobEnd:
         if session.evaluation.is_on:  # `evaluate=` may be where the script saves.
             session.load_result()
             session.evaluation.evaluate(Evaluate(), "the final model")
-            session.watch.note_metrics(session.evaluation.counted)
+            session.note_metrics()
 
     def _restore(self, kept: bytes) -> None:
         weights = self._session.weights

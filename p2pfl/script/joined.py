@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import Mode
 from p2pfl.core.terms import PrivacyTerms
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.jobs.training.verdict import judge_training
@@ -49,6 +50,7 @@ def join(
     *,
     keep: Sequence[Any] = (),
     evaluate: Evaluate | None = None,
+    better: Mapping[str, Mode] | None = None,
     examples: int | None = None,
     job: str | None = None,
     same: Mapping[str, Any] | None = None,
@@ -84,6 +86,9 @@ def join(
         evaluate: returns the metrics of a model by name, as numbers or torchmetrics objects, which are then reset.
             If the job shares them, numbers need `examples`, the size of the validation set; see `Joined.metrics`.
             `training.patience` without `training.monitor` needs `loss`, whose mean over the members all of them learn.
+            Each held-out metric can reject the job's result, and a script with none that can is stopped.
+        better: for metrics whose names do not tell, whether `"max"` or `"min"` is better, as in `{"score": "max"}`.
+            It goes before `training.monitor_mode`, and before a torchmetrics object's `higher_is_better`.
         examples: the number of training examples, for `--weighted`. Default: that of `p2pfl.partition`'s result.
         job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: that of `p2pfl run`,
             or else the charter's own training, for which a peer is started, or the one approved job that waits.
@@ -103,7 +108,7 @@ def join(
             DP.
 
     Raises:
-        InvalidConfig: the folder, the charter, the model, `total_steps` or a value of `same` does not fit.
+        InvalidConfig: the folder, the charter, the model, `better`, `total_steps` or a value of `same` does not fit.
         RoundFailed: the peer has refused an update or ended before the last round, or another rank has failed.
         SystemExit: with code 0, if the job is a survey and has the script's values.
     """
@@ -118,6 +123,7 @@ def join(
             total_steps,
             keep=keep,
             evaluate=evaluate,
+            better=better,
             examples=examples,
             job=job,
             same=same,
@@ -142,6 +148,7 @@ def open_session(
     *,
     keep: Sequence[Any] = (),
     evaluate: Evaluate | None = None,
+    better: Mapping[str, Mode] | None = None,
     examples: int | None = None,
     job: str | None = None,
     same: Mapping[str, Any] | None = None,
@@ -190,6 +197,7 @@ def open_session(
         total_steps=total_steps,
         own_statistics=own_statistics,
         has_trainer=has_trainer,
+        better=better,
     )
     lifetime.at_success.append(session.end_report.send)
     lifetime.contexts.enter_context(session)

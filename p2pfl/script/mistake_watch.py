@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from p2pfl.core.metrics import Mode
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
 from p2pfl.node.disk.own_statistics import Statistics
@@ -172,7 +173,6 @@ class MistakeWatch:
             self.end_check = EndCheck(
                 self._weights,
                 self._averaged,
-                terms.charter.training,
                 is_continued=terms.is_continued,
                 checks_files=not self._has_trainer,
             )
@@ -212,10 +212,10 @@ class MistakeWatch:
         else:
             self.end_check.note_evaluated()
 
-    def note_metrics(self, metrics: Mapping[str, float]) -> None:
+    def note_metrics(self, metrics: Mapping[str, float], modes: Mapping[str, Mode]) -> None:
         """Note what `evaluate=` has returned for the model, with `examples` if that is known."""
         if self.end_check is not None:
-            self.end_check.note_metrics(metrics)
+            self.end_check.note_metrics(metrics, modes)
 
     def before_outer_step(self) -> None:
         """Note that the script goes on training. What it has copied until now is the average."""

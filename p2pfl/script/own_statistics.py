@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.gain import Gain, gain_of, modes_of
+from p2pfl.core.gain import Gain, gain_of
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import figure_text, printable
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -169,8 +169,8 @@ class OwnStatistics:
             with layers.trying(own=not self.is_wanted):  # First, since `evaluate=` may be where the script saves.
                 other = evaluation.measure()
         answer = self._evaluate(evaluation, request, stage)
-        self._has_metrics = bool(modes_of(answer.metrics, self._training.monitor, self._training.mode))
-        if layers is None or other is None or not self._changes_choice(evaluation.counted, other):
+        self._has_metrics = bool(evaluation.modes_of(answer.metrics))
+        if layers is None or other is None or not self._changes_choice(evaluation, other):
             return answer
         layers.show_average()
         return self._evaluate(evaluation, request, stage)
@@ -190,11 +190,12 @@ class OwnStatistics:
             return replace(plain, metrics=metrics | {"loss": plain.metrics["loss"]}, own_loss=metrics.get("loss"))
         return replace(plain, metrics=metrics)
 
-    def _changes_choice(self, present: Mapping[str, float], other: Mapping[str, float]) -> bool:
+    def _changes_choice(self, evaluation: Evaluation, other: Mapping[str, float]) -> bool:
         """Choose by the metrics with the present statistics and with the other ones. Return whether those have won."""
         had_them = self.is_wanted
+        present = evaluation.counted
         plain, own = (other, present) if had_them else (present, other)
-        gain = gain_of(plain, own, modes_of(plain, self._training.monitor, self._training.mode))
+        gain = gain_of(plain, own, evaluation.modes_of(plain))
         if self._link is not None:
             self.is_wanted = self._link.uses_own_statistics(choice=prefers_own(gain, has_them=had_them))
         if self.is_wanted != had_them and gain is not None and self._prints:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Self, cast
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import Mode
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.text import round_text
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -48,6 +49,7 @@ from p2pfl.script.partitioning import partitioned_examples, warn_of_several_leng
 from p2pfl.script.position import Plan, Position
 from p2pfl.script.privacy.rules import NO_HELD_OUT, ONE_MODULE, unsupported
 from p2pfl.script.role import is_rehearsal
+from p2pfl.script.sharing.directions import Directions
 from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.sharing.replaced_buffers import ReplacedBuffers
 from p2pfl.script.stops import begin_anew, standing, verify_not_stopped
@@ -84,6 +86,7 @@ class Session:
         total_steps: int | None = None,
         own_statistics: bool | None = None,
         has_trainer: bool = False,
+        better: Mapping[str, Mode] | None = None,
     ) -> None:
         self._link = link
         self.weights = weights
@@ -117,7 +120,7 @@ class Session:
         self.batches = Batches(weights.keep, self._ranks, prints=self.is_first_rank)
         self.window = Window(0, self._ranks)
         self._has_warned_of_window = False
-        self.evaluation = Evaluation(weights, evaluate, self._ranks)
+        self.evaluation = Evaluation(weights, evaluate, self._ranks, Directions(better, link))
         self._tensors = JobTensors(weights, is_first_rank=self.is_first_rank)
         self._read_charter()
         begin_anew(self.terms.initial)
@@ -229,6 +232,11 @@ class Session:
         self._statistics.note_result()
         return tensors
 
+    def note_metrics(self) -> None:
+        """Note the last evaluation's metrics as those of the present model, which the script may save."""
+        metrics = self.evaluation.counted
+        self.watch.note_metrics(metrics, self.evaluation.modes_of(metrics))
+
     def initial_model(self) -> dict[str, RawTensor]:
         """Return the job's initial tensors by the model's keys; none at other ranks than the first."""
         tensors = self._link.initial_model()
@@ -308,6 +316,7 @@ class Session:
 
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
+        self.evaluation.note_terms()
         message: Answer = self._hello()
         stage = "at the start"
         while (request := self._exchange(message)) is not None:
@@ -326,7 +335,9 @@ class Session:
                 self.watch.note_request(request, is_global=self.is_global)
                 which = "an earlier job's best model" if request.is_of_earlier_job else stage
                 message = self._statistics.evaluate(self.evaluation, request, which)
-                self.watch.note_metrics(self.evaluation.counted)
+                self.note_metrics()
+                self.evaluation.note_terms()
+                self.evaluation.verify_can_check()
 
     def _train(self, request: Train) -> Generator[int, None, TrainAnswer]:
         """Yield the round, so that the user's loop trains, and return the answer."""

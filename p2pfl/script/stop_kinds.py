@@ -49,6 +49,7 @@ ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "stale-reference",
     "trained-outside-model",
     "trains-alone",
+    "unchecked-result",
     "untrained-result",
     "weight-cut-off",
     "weights-overwritten",

@@ -108,11 +108,12 @@ def fail_at_exit(mistake: Mistake, *, once: bool = False) -> None:
 
     With `once`, there is no warning if the exit is going to print this mistake.
     """
+    show = warn_of_data if standing.hides_rows else warn  # A warning that a filter raises would halt a series.
     if mistake.kind in allowed_kinds():
-        warn(replace(mistake, outcome="allowed"))
+        show(replace(mistake, outcome="allowed"))
     else:
         is_first = _failures.setdefault((threading.get_ident(), standing.job), mistake) is mistake
-        tell = record if once and is_first else warn
+        tell = record if once and is_first else show
         tell(replace(mistake, outcome="stopped"))
 
 

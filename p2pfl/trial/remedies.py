@@ -8,7 +8,8 @@ from statistics import fmean
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.gain import Gain, gain_of, modes_of
+from p2pfl.core.gain import Gain, gain_of
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.metrics import less_is_better, may_have_classes
 from p2pfl.core.settings import merged, settings_from, validate
 from p2pfl.core.terms import TrainingTerms

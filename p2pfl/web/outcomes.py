@@ -36,6 +36,7 @@ from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Job, OwnJob
 from p2pfl.node.jobs.survey.files import read_lists
 from p2pfl.node.jobs.survey.job import result_warnings
+from p2pfl.node.jobs.training.check_scope import scope_of
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.own_result import gain_text
 from p2pfl.node.jobs.training.result_fault import result_fault
@@ -235,6 +236,7 @@ def _add_model(outcome: Outcome, charter: Charter, run: Path) -> None:
     """Offer the model's files, and say beforehand what `p2pfl export` would refuse."""
     if fault := result_fault(run, charter):
         outcome.refusal = fault.text
+    outcome.notes.append(scope_of(run, is_evaluation=charter.is_evaluation).line)
     if is_judged_with_own(run):
         outcome.files[OWN_STATISTICS_FILE] = Export(OWN_STATISTICS_FILE, own_statistics=True)
         outcome.exported = Export(AVERAGED_STATISTICS_FILE, own_statistics=False)

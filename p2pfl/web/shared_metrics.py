@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.gain import modes_of
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.shared_values import FinalEvaluation, evaluations_in
 from p2pfl.node.monitoring.shared_metrics import intervals_in, means_of

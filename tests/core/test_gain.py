@@ -5,7 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl.core.gain import gain_of, modes_of
+from p2pfl.core.gain import gain_of
+from p2pfl.core.metric_kinds import modes_of
 
 
 def judged(before, after, examples=None, **how):

@@ -18,7 +18,6 @@ import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.core.terms.training import TrainingTerms
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.mistakes import end_check
 from p2pfl.script.mistakes.end_check import check_last_join
@@ -285,7 +284,7 @@ def test_a_join_that_goes_on_after_its_check_wraps_nothing_again():
 
 
 def check_of(model):
-    return end_check.EndCheck(weights_of(model, []), ["weight"], TrainingTerms(), is_continued=False, checks_files=True)
+    return end_check.EndCheck(weights_of(model, []), ["weight"], is_continued=False, checks_files=True)
 
 
 def test_a_check_that_replaces_an_unfinished_one_undoes_its_wrappers():

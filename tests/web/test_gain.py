@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from p2pfl import save_model
-from p2pfl.core.gain import gain_of, modes_of
+from p2pfl.core.gain import gain_of
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.trace import Evaluated
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
 from p2pfl.node.disk.own_figures import note_figures

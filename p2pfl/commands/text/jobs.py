@@ -37,10 +37,11 @@ from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.model_comparison import read_comparison
 from p2pfl.node.disk.own_statistics import export_option
-from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.forwarders import forwarder_facts
 from p2pfl.node.jobs.kind import Fact, Family, OwnJob, family_of, judgment_of
+from p2pfl.node.jobs.training.check_scope import CheckScope, scope_of
 from p2pfl.node.jobs.training.forwarded_traffic import forwarded_traffic
 from p2pfl.node.monitoring.advice import run_command, script_step
 
@@ -358,7 +359,7 @@ def result_lines(job: JobHandle) -> list[str]:
     """
     finished = job.finished()
     dataset = finished.dataset
-    lines = [*_participation_lines(job), *_model_lines(job), *job.implementation.describe(finished)]
+    lines = [*_participation_lines(job), *_check_lines(job), *_model_lines(job), *job.implementation.describe(finished)]
     if (comparing := job.comparison_state()) is not None:
         *figures, next_step = lines
         lines = [*figures, *comparing.lines(), next_step]
@@ -380,6 +381,20 @@ def _unchecked_lines(job: JobHandle, finished: OwnJob[Any]) -> list[str]:
         f"note: a policy approved for {', '.join(names)}, and under DP it refuses no table with other units or codes; "
         f"before you rely on this result, ask whether p2pfl jobs FOLDER {job.id[:SHORT]} has a WARNING there"
     ]
+
+
+def _check_scope(job: JobHandle) -> CheckScope | None:
+    """Return None unless this member has the result of a training."""
+    folder = JobFolder.of(job.consortium.file.home, job.id)
+    run = folder.path / RUN_FOLDER
+    if family_of(job.kind) is not Family.TRAINING or job.state is not State.DONE or not (run / MODEL_FILE).exists():
+        return None
+    return scope_of(run, is_evaluation=folder.is_evaluation())
+
+
+def _check_lines(job: JobHandle) -> list[str]:
+    scope = _check_scope(job)
+    return [] if scope is None else [scope.line]
 
 
 def _model_lines(job: JobHandle) -> list[str]:
@@ -437,6 +452,8 @@ def job_json(job: JobHandle) -> dict[str, Any]:
     values["comparison"] = comparison_json(job)
     baseline = read_baseline(JobFolder.of(job.consortium.file.home, job.id).path / RUN_FOLDER)
     values["gain"] = None if baseline is None or baseline.gain is None else baseline.gain.to_json()
+    scope = _check_scope(job)
+    values["held_out_check"] = None if scope is None else scope.to_json()
     values["series"] = series_json(job)
     values["model_warning"] = job.model_warning()
     try:

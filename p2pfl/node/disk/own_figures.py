@@ -27,6 +27,8 @@ class OwnFigures:
         best: those of the best global model, unless that is untrained.
         best_rounds: after how many rounds that was the average; None if it is of an earlier job or version.
         lowest_loss: of all global models that were judged.
+        lowest: each metric's least value in those. Of earlier jobs, only values of 0 or less count.
+        origin: in a continued training, those of the untrained model with which the first job of its line began.
         continues: whether the initial model is an earlier training's result.
         is_clear: for a task, whether the losses of single rows reject the last model beside the best one.
         has_false_bias: for a task, whether they show that its outputs are all shifted, which hides from an AUC.
@@ -39,6 +41,8 @@ class OwnFigures:
     best: dict[str, float] = field(default_factory=dict)
     best_rounds: int | None = None
     lowest_loss: float | None = None
+    lowest: dict[str, float] = field(default_factory=dict)
+    origin: dict[str, float] = field(default_factory=dict)
     continues: bool = False
     is_clear: bool | None = None
     has_false_bias: bool = False
@@ -48,6 +52,11 @@ class OwnFigures:
     def untrained(self) -> dict[str, float]:
         """`initial`, unless the training continues another."""
         return {} if self.continues else self.initial
+
+    @property
+    def start(self) -> dict[str, float]:
+        """`initial`, if the training continues another."""
+        return self.initial if self.continues else {}
 
 
 def read_figures(run: Path) -> OwnFigures:

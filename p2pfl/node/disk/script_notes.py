@@ -8,11 +8,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field, PositiveInt, TypeAdapter
 
+from p2pfl.core.metrics import Mode
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 
 MAX_BYTES = 100 << 20
 """Room for the largest tokenizer that `p2pfl.learning.starting_point` packs."""
 LoopKind = Literal["unknown", "steps", "epochs", "rounds"]
+EvaluateSource = Literal["script", "default", "none"]
 
 
 @dataclass(frozen=True)
@@ -78,11 +80,25 @@ class LateMetrics:
     metrics: dict[str, float]
 
 
-Note = Length | Pretrained | LateMetrics
+@dataclass(frozen=True)
+class EvaluateTerms:
+    """How the script evaluates.
+
+    Attributes:
+        source: `script` if it has given `evaluate=`, and so expects a check; `default` for a framework's evaluation.
+        better: the directions that `better=` and the metrics' objects give.
+    """
+
+    source: EvaluateSource
+    better: dict[str, Mode]
+
+
+Note = Length | Pretrained | LateMetrics | EvaluateTerms
 _FILES: dict[type, str] = {
     Length: "script-length.json",
     Pretrained: "pretrained.json",
     LateMetrics: "late-metrics.json",
+    EvaluateTerms: "script-evaluate.json",
 }
 
 
@@ -95,7 +111,7 @@ def write_note(folder: Path, note: Note) -> None:
         write_atomic(folder / _FILES[type(note)], encoded(note), KEY_MODE)
 
 
-def read_note[Kind: (Length, Pretrained, LateMetrics)](folder: Path, kind: type[Kind]) -> Kind | None:
+def read_note[Kind: (Length, Pretrained, LateMetrics, EvaluateTerms)](folder: Path, kind: type[Kind]) -> Kind | None:
     """Return None if no script has left a valid one. Those of releases before 0.10.0 leave none."""
     with suppress(OSError, ValueError), (folder / _FILES[kind]).open("rb") as file:
         return TypeAdapter(kind).validate_json(file.read(MAX_BYTES))

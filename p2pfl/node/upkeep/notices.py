@@ -19,7 +19,9 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.script_runs import ScriptRun
 from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import RUN_FOLDER
 from p2pfl.node.disk.table_warnings import serious_warnings
+from p2pfl.node.jobs.training.check_scope import scope_of
 
 _MARKUP = "<>&@*_`~[]{}|#\\$\"'/:!"
 _TO_FULL_WIDTH = 0xFEE0
@@ -59,6 +61,8 @@ class Notice(Settings):
         is_evaluation: whether `script_ended` is about a job that has trained nothing.
         dataset: with `script_ended`, this member's name for the job's dataset; otherwise None.
         first_job: with `script_ended`, the id of the job with which its chain of continuations began; otherwise None.
+        checked_by: with `script_ended`, the held-out metrics that could have rejected the result; otherwise None.
+        left_out: with `script_ended`, the other metrics that the script has returned for it; otherwise None.
     """
 
     event: NoticeEvent | Literal["test"]
@@ -72,6 +76,8 @@ class Notice(Settings):
     is_evaluation: bool = False
     dataset: str | None = None
     first_job: str | None = None
+    checked_by: tuple[str, ...] | None = None
+    left_out: tuple[str, ...] | None = None
 
 
 def inert(text: str) -> str:
@@ -112,11 +118,17 @@ def member_line(home: Home, job: JobView, name: str) -> Notice:
 def script_ended(home: Home, job: JobView, run: ScriptRun, dataset: str, first_job: str) -> Notice:
     """Return the notice of a job that is done, and whose script under `p2pfl run --follow` writes no more files."""
     news = f"is done, but {run.failure}" if run.failure else "is done, and your script has ended with code 0"
-    notice = _about_job(home, "script_ended", job, news, f"The script's output folder is {printable(run.output)}")
-    is_evaluation = JobFolder.of(home, job.id).is_evaluation()
+    folder = JobFolder.of(home, job.id)
+    is_evaluation = folder.is_evaluation()
+    scope = scope_of(folder.path / RUN_FOLDER, is_evaluation=is_evaluation)
+    output = f"The script's output folder is {printable(run.output)}"
+    notice = _about_job(home, "script_ended", job, news, f"Held-out check: {scope.line}.", output)
     code = None if run.is_unsaved else run.exit_code
     of_job = {"is_evaluation": is_evaluation, "dataset": dataset, "first_job": first_job}
-    return notice.model_copy(update={"exit_code": code, "output": run.output, "result": run.result or None, **of_job})
+    of_check = {"checked_by": scope.checked_by, "left_out": scope.left_out}
+    return notice.model_copy(
+        update={"exit_code": code, "output": run.output, "result": run.result or None, **of_job, **of_check}
+    )
 
 
 def may_replace(newer: Notice, older: Notice) -> bool:

@@ -12,7 +12,9 @@ class Outcome:
     Attributes:
         fault: why its result must not be deployed; None if nothing speaks against it.
         needs_evaluation: whether scripts of this member have evaluated earlier models, but none the result.
+        check_line: by which metrics the result was checked; empty if the link has no peer.
     """
 
     fault: Mistake | None = None
     needs_evaluation: bool = False
+    check_line: str = ""

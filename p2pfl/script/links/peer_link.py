@@ -13,7 +13,6 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
-from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, is_judged_with_own, note_script
 from p2pfl.node.disk.run_files import MODEL_FILE, SCRIPT_LOCK_FILE, STOPS_FILE
 from p2pfl.node.disk.script_life import live_until_exit
@@ -21,6 +20,7 @@ from p2pfl.node.disk.script_notes import Note, Pretrained, read_note, write_note
 from p2pfl.node.disk.script_stage import Stage, read_stage, write_stage
 from p2pfl.node.disk.shared_values import changed_statistic, changed_text, final_evaluation, stored_totals
 from p2pfl.node.disk.store import make_folder, write_quickly
+from p2pfl.node.jobs.training.check_scope import needs_evaluation, scope_of
 from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.script.channel import Channel
 from p2pfl.node.jobs.training.script.messages import (
@@ -172,9 +172,9 @@ class PeerLink:
         if not self._is_done:
             return Outcome()
         run = self._peer.home().run_path
-        figures = read_figures(run)
-        fault = result_fault(run, self.terms().charter)
-        return Outcome(fault, needs_evaluation=bool(figures.modes) and not figures.last)
+        charter = self.terms().charter
+        scope = scope_of(run, is_evaluation=charter.is_evaluation)
+        return Outcome(result_fault(run, charter), needs_evaluation(run), scope.line)
 
     def final_metrics(self) -> Values:
         """See `Link.final_metrics`."""

@@ -20,9 +20,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.gain import modes_of
 from p2pfl.core.held_out_check import check_result
-from p2pfl.core.terms.training import TrainingTerms
+from p2pfl.core.metrics import Mode
 from p2pfl.core.text import counted, printable, round_text
 from p2pfl.script.mistakes.excerpts import Excerpts, ExcerptSearch, are_among, excerpts_of, has_floats_named, is_telling
 from p2pfl.script.mistakes.samples import arrays_of, bare_model, has_floats
@@ -120,7 +119,6 @@ class EndCheck:
     Args:
         weights: the model.
         keys: its trained and averaged arrays, the largest first.
-        training: the job's terms, by which models are judged.
         is_continued: whether the initial model is an earlier job's result, and so no untrained one.
         checks_files: False under a trainer, whose periodic checkpoints are local by design.
 
@@ -128,10 +126,8 @@ class EndCheck:
         has_restarted: whether the script's log shows a file or a completed round from an earlier start.
     """
 
-    def __init__(
-        self, weights: Weights, keys: Sequence[str], training: TrainingTerms, *, is_continued: bool, checks_files: bool
-    ) -> None:
-        self._training = training
+    def __init__(self, weights: Weights, keys: Sequence[str], *, is_continued: bool, checks_files: bool) -> None:
+        self._modes: Mapping[str, Mode] = {}
         self._is_continued = is_continued
         self._weights: Weights | None = weights
         # In `model={"model": model, "ema": ema}`, a file may have either part alone.
@@ -179,10 +175,11 @@ class EndCheck:
         """Note a model that `evaluate=` gets, and may save. The next round tells whether it was global."""
         self._evaluated.append(self._loaded())
 
-    def note_metrics(self, metrics: Mapping[str, float]) -> None:
-        """Note what `evaluate=` has returned for the present model."""
+    def note_metrics(self, metrics: Mapping[str, float], modes: Mapping[str, Mode]) -> None:
+        """Note what `evaluate=` has returned for the present model, and the directions of what can judge it."""
         if not metrics or self._files is None:
             return
+        self._modes = modes
         excerpts = self._loaded()
         self._metrics[excerpts] = dict(metrics)
         if model := self._models.get(excerpts):  # Otherwise the next round logs it.
@@ -299,8 +296,7 @@ class EndCheck:
             return None
         initial = next((each for each, known in self._models.items() if known.kind is Kind.INITIAL), Excerpts())
         untrained = None if self._is_continued else self._metrics.get(initial)
-        modes = modes_of(result, self._training.monitor, self._training.mode)
-        check = check_result(saved, result, modes, untrained=untrained)
+        check = check_result(saved, result, self._modes, untrained=untrained)
         if check is None or check.is_beside_untrained:
             return None
         if not check.is_rejected:

@@ -41,9 +41,13 @@ class DefaultEvaluate:
     """An `Evaluate` that the script has not asked for. Only `p2pfl run`, shared metrics and early stopping use it.
 
     Elsewhere it would lengthen rounds that have a deadline, and its loss could reject the last average.
+
+    Attributes:
+        runs_always: True for a function that the user has written for another framework to call.
     """
 
     function: Evaluate
+    runs_always: bool = False
 
     def __call__(self, model: Any) -> Mapping[str, Any]:
         """Return the model's metrics."""

@@ -2,15 +2,17 @@
 
 import os
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
+from p2pfl.core.metrics import Mode
 from p2pfl.core.terms.shared import EXAMPLES, HELD_OUT_COUNTS, HELD_OUT_METRICS
 from p2pfl.core.text import figure_text
 from p2pfl.learning.dp_sgd.held_out_counts import metrics_of
+from p2pfl.node.disk.script_notes import EvaluateSource
 from p2pfl.node.jobs.training.script.messages import Computed, Evaluate, Evaluated, Pooled
 from p2pfl.node.jobs.training.script.values import Values, difference, encode_values
 from p2pfl.node.monitoring.shared_metrics import means_of, metrics_text, noise_notes
@@ -18,6 +20,7 @@ from p2pfl.script.links.link import Link
 from p2pfl.script.model import weights as model_access
 from p2pfl.script.privacy.rules import EVALUATION_UNDONE
 from p2pfl.script.role import ALONE, FOLDER, own_role
+from p2pfl.script.sharing.directions import Directions
 from p2pfl.script.sharing.returned import CALLER, Returned, single_numbers
 from p2pfl.script.sharing.reused_metrics import ReusedMetrics
 from p2pfl.script.sharing.torch_metrics import COARSE
@@ -53,11 +56,16 @@ class Evaluation:
     _charter: Charter
 
     def __init__(
-        self, weights: model_access.Weights, evaluate: model_access.Evaluate | None, ranks: Ranks | None
+        self,
+        weights: model_access.Weights,
+        evaluate: model_access.Evaluate | None,
+        ranks: Ranks | None,
+        directions: Directions,
     ) -> None:
         self._weights = weights
         self._given = evaluate
-        self._is_default = isinstance(evaluate, model_access.DefaultEvaluate)
+        self._is_default = isinstance(evaluate, model_access.DefaultEvaluate) and not evaluate.runs_always
+        self._directions = directions
         self._evaluate = evaluate
         self._ranks = ranks
         self._is_first_rank = ranks is None or ranks.is_first_rank
@@ -83,6 +91,27 @@ class Evaluation:
     def is_private(self) -> bool:
         """Whether the job is an evaluation with DP."""
         return self._charter.is_private_script and self._charter.is_evaluation
+
+    @property
+    def _source(self) -> EvaluateSource:
+        if self._evaluate is None:
+            return "none"
+        return "default" if isinstance(self._evaluate, model_access.DefaultEvaluate) else "script"
+
+    def modes_of(self, names: Iterable[str]) -> dict[str, Mode]:
+        """Return the directions of those metrics that can judge a model, the main one's first."""
+        return self._directions.modes_of(names, self._charter.training)
+
+    def note_terms(self) -> None:
+        """Leave a note for the peer on how the script evaluates."""
+        if self._is_first_rank and not self._charter.is_evaluation:
+            self._directions.store(self._source)
+
+    def verify_can_check(self) -> None:
+        """Stop a script that expects a check which the metrics of its first evaluation cannot give."""
+        is_expected = self._source == "script" and not self._charter.is_evaluation
+        if is_expected and self._is_first_rank and self._returned is not None:
+            self._directions.verify(self._returned, self._charter.training)
 
     def follow(self, charter: Charter) -> None:
         """Work under this charter. Raises `InvalidConfig` if that needs an `evaluate=`, and there is none."""
@@ -210,6 +239,7 @@ class Evaluation:
     def _call(self) -> Returned:
         given = self._reused.call(lambda: {} if self._evaluate is None else self._weights.metrics(self._evaluate))
         self._returned = Returned(given, self._ranks, self._means)
+        self._directions.learn(self._returned, self._charter.training, is_renamed=self._is_default)
         self._reused.reset(given.values())
         return self._returned
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pfl.core.metrics import Mode
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.sharing.numbers import array_of
 from p2pfl.script.warning import Mistake
@@ -27,6 +28,7 @@ class Additive:
         settings: the hash of its thresholds and other settings; None for the defaults.
         doubt: returns why the metric may be wrong for these states, with `{name}` still to be filled in; or None.
         logged: the number that a trainer has logged for it, which a job of release 0.5.0 may list as a mean.
+        better: which values are better, if its object says so.
     """
 
     kind: str
@@ -36,10 +38,11 @@ class Additive:
     settings: str | None = None
     doubt: Callable[[Values], Mistake | None] = lambda _: None
     logged: float | None = None
+    better: Mode | None = None
 
     def part(self, key: str, logged: float) -> Additive:
         """Return the metric whose result is one of `parts_of` this one's."""
-        return replace(self, compute=lambda states: parts_of("", self.compute(states))[key], logged=logged)
+        return replace(self, compute=lambda states: parts_of("", self.compute(states))[key], logged=logged, better=None)
 
 
 @dataclass(frozen=True)
@@ -49,12 +52,13 @@ class Local:
     Attributes:
         compute: returns it, given whether all ranks do that now.
         reason: completes a sentence that begins with its name, and gives advice.
-        doubt: as for `Additive`.
+        doubt, better: as for `Additive`.
     """
 
     compute: Callable[[bool], Any]
     reason: str
     doubt: Mistake | None = None
+    better: Mode | None = None
 
 
 def weighted_mean(mean: float, examples: int) -> Additive:

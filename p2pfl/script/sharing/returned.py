@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import Mode
 from p2pfl.core.terms.shared import EXAMPLES, SharedMetric
 from p2pfl.node.jobs.training.script.values import (
     LARGEST_COUNT,
@@ -67,6 +68,12 @@ class Returned:
     def counted(self) -> dict[str, float]:
         """`local` with the examples, also if only a callback has counted them."""
         return self.local if self._examples is None else {**self.local, EXAMPLES: self._examples}
+
+    @property
+    def directions(self) -> dict[str, Mode]:
+        """Which values are better, as far as the metrics' objects say."""
+        objects = {name: entry for name, entry in self.entries.items() if isinstance(entry, Additive | Local)}
+        return {name: entry.better for name, entry in objects.items() if entry.better is not None}
 
     def describe(self, names: Collection[str]) -> dict[str, SharedMetric]:
         """Return these metrics as a job lists them. Raises `InvalidConfig` for one that cannot be shared."""

@@ -21,6 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.annotations import signature_of
+from p2pfl.core.metric_kinds import can_judge
+from p2pfl.core.metrics import Mode
 from p2pfl.node.jobs.training.script.values import Values
 from p2pfl.script.model.leaves import is_instance
 from p2pfl.script.sharing.binned_curves import closed, extreme
@@ -88,15 +90,23 @@ def read_metric(metric: Any) -> Additive | Local:
     if not states:
         reason = f"is a {type(metric).__name__}, whose states cannot be added up; {_advice(metric)}"
         doubts = map(_doubt_of_wrapped, filter(_is_binned, with_inner(metric)))
-        return Local(partial(_compute_itself, metric), reason, next(filter(None, doubts), None))
+        return Local(partial(_compute_itself, metric), reason, next(filter(None, doubts), None), _direction(metric))
     is_one_sum = sum(state.size for state in states.values()) == 1  # Such as a number of errors, which may well be 0.
     is_empty = not any(state.any() for state in states.values()) and not (is_one_sum and metric._update_count)
     twin = _copy_on_cpu(metric)
     read = Additive(type(metric).__name__, states, partial(_compute, twin), is_empty, _settings_hash(metric))
+    read = replace(read, better=_direction(metric))
     if not any(map(_is_binned, with_inner(metric))):
         return read
     binned = _Binned(twin)
     return replace(read, compute=binned.compute, doubt=binned.doubt)
+
+
+def _direction(metric: Any) -> Mode | None:
+    """Return what the object says, unless its class is one-sided, as a `BinaryRecall` is under any name."""
+    if metric.higher_is_better is None or not can_judge(type(metric).__name__):
+        return None
+    return "max" if metric.higher_is_better else "min"
 
 
 def with_inner(metric: Any) -> Iterator[Any]:

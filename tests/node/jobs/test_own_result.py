@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.core.gain import modes_of
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.terms import SharedTerms
 from p2pfl.core.terms.shared import SharedMetric
 from p2pfl.core.trace import Bounded, Bounding, Evaluated

@@ -19,9 +19,9 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.core.gain import modes_of
-from p2pfl.core.held_out_check import Metrics, check_result, is_as_good, untrained_wins
+from p2pfl.core.held_out_check import Metrics, check_result, is_as_good, replaces_best, untrained_wins
 from p2pfl.core.machine import Vector
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.metrics import Mode
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
@@ -44,7 +44,7 @@ from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import link, read_bytes, replace_durably
 from p2pfl.node.jobs.training.ending import NOT_CHECKED, REJECTED, add_to_model, mark_unchecked
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
-from p2pfl.node.jobs.training.own_result import check_of
+from p2pfl.node.jobs.training.own_result import check_of, modes_in
 from p2pfl.node.jobs.training.script.steps import metrics_of_earlier
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
@@ -220,7 +220,11 @@ class OwnBest:
             self._failures = (NOT_CHECKED.format(reason=printable(str(error))),)
 
     def _modes(self, metrics: Metrics) -> dict[str, Mode]:
-        return modes_of(metrics, self._charter.training.monitor, self._charter.training.mode)
+        training = self._charter.training
+        if not self._has_rows:
+            return modes_in(self._run, training, metrics)
+        of_task: dict[str, Mode] = dict.fromkeys(self._peer.federation.task.task.lower_is_better, "min")
+        return modes_of(metrics, training.monitor, training.mode, of_task)
 
     def _is_untrained(self, seen: _Seen) -> bool:
         # A table's first rounds only average the statistics of its columns.
@@ -241,7 +245,7 @@ class OwnBest:
         elif self._is_untrained(best):
             is_best = not untrained_wins(best.metrics, seen.metrics, modes)
         else:
-            is_best = is_as_good(seen.metrics, best.metrics, modes)
+            is_best = replaces_best(seen.metrics, best.metrics, modes, read_figures(self._run).start)
         if is_best:
             self._best = seen
             about = {"charter": self._peer.started.charter, "rounds": str(seen.rounds), KNOWN_GLOBAL: "true"}
@@ -265,6 +269,10 @@ class OwnBest:
             changes |= {"best": best.metrics, "best_rounds": None if best.is_carried else best.rounds}
         losses = [each for each in (figures.lowest_loss, seen.metrics.get("loss")) if each and math.isfinite(each)]
         changes |= {"modes": self._modes(seen.metrics) or figures.modes, "lowest_loss": min(losses, default=None)}
+        finite = {name: value for name, value in seen.metrics.items() if math.isfinite(value)}
+        changes["lowest"] = figures.lowest | {
+            name: min(value, figures.lowest.get(name, value)) for name, value in finite.items()
+        }
         note_figures(self._run, continues=self._continues, is_judged=True, **changes)
 
     @property

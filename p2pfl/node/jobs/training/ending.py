@@ -116,5 +116,7 @@ def carry_best(earlier_run: Path, run: Path, charter: Charter, *, with_model: bo
             make_folder(run)
             link(source, run / name)
     earlier = read_figures(earlier_run)
+    signed = {name: value for name, value in earlier.lowest.items() if value <= 0}
+    note_figures(run, origin=earlier.untrained or earlier.origin, lowest=read_figures(run).lowest | signed)
     if best is not None and not read_figures(run).best:  # They stand in until a script evaluates that model anew.
         note_figures(run, modes=earlier.modes, best=earlier.best, continues=True, is_judged=True)

@@ -5,22 +5,25 @@ Each comparison has a small file, because the trace loses its beginning. They ne
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.core.gain import Gain, gain_of, modes_of
+from p2pfl.core.gain import Gain, gain_of
 from p2pfl.core.held_out_check import MUCH, HeldOutCheck, check_result, has_improved
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.metrics import Mode, usual_mode
+from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
 from p2pfl.core.trace import Evaluated
 from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.own_figures import OwnFigures, read_figures
 from p2pfl.node.disk.run_files import BATCH_NORM_FOLDER, MODEL_FILE
+from p2pfl.node.disk.script_notes import EvaluateTerms, read_note
 from p2pfl.node.disk.shared_values import Values, final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
@@ -51,16 +54,35 @@ class Remark(NamedTuple):
     is_warning: bool
 
 
+def modes_in(run: Path, training: TrainingTerms, names: Iterable[str]) -> dict[str, Mode]:
+    """Return `modes_of` some metrics, with the directions that the run's script has given."""
+    return modes_of(names, training.monitor, training.mode, declared_in(run))
+
+
+def declared_in(run: Path) -> dict[str, Mode]:
+    note = read_note(run, EvaluateTerms)
+    return {} if note is None else note.better
+
+
 def check_of(figures: OwnFigures) -> HeldOutCheck | None:
     """Return the check of the model with which a run has ended; None if that was not evaluated."""
-    modes: Mapping[str, Mode] = {"loss": "min"} if figures.has_false_bias else figures.modes
-    return check_result(figures.last, figures.best, modes, untrained=figures.untrained, is_clear=figures.is_clear)
+    return check_result(
+        figures.last,
+        figures.best,
+        figures.modes,
+        untrained=figures.untrained,
+        start=figures.start,
+        origin=figures.origin,
+        lowest=figures.lowest,
+        is_clear=figures.is_clear,
+        has_false_bias=figures.has_false_bias,
+    )
 
 
 def decline_text(check: HeldOutCheck, figures: OwnFigures) -> str:
     """Return the figures of a result, and of the better model that it was compared with."""
     gain = check.gain
-    if check.is_beside_untrained or figures.best_rounds == 0:
+    if check.beside != "best" or figures.best_rounds == 0:
         better = "the initial model"
     elif figures.best_rounds is None:
         better = "the best model of the earlier jobs"
@@ -90,10 +112,10 @@ def remark_on_result(run: Path, *, had_far_averages: bool) -> Remark | None:
         return Remark(f"the model is little or no better than the initial one; {change}; {advice}", had_far_averages)
     if check is None:
         return None
-    if check.gain.outcome == "loses" and not check.is_beside_untrained:
+    if check.gain.outcome == "loses" and check.beside == "best":
         return Remark(f"{decline_text(check, figures)}; p2pfl export --best writes that model", is_warning=False)
     loss = gain_of({"loss": figures.lowest_loss or math.nan}, last, {"loss": "min"})
-    if check.gain.metric != "loss" and loss is not None and loss.size < -OVERCONFIDENT:
+    if "loss" not in check.metrics and loss is not None and loss.size < -OVERCONFIDENT:
         return Remark(
             f"this member's held-out loss rose from {loss.before:.4g} to {loss.after:.4g} while its "
             f"{printable(check.gain.metric)} held; the model is overconfident, so calibrate its probabilities",
@@ -129,7 +151,7 @@ def note_standing(
     if count > 0:
         mine[EXAMPLES] = float(sent[EXAMPLES])
         others[EXAMPLES] = count
-    gain = gain_of(others, mine, modes_of(results, charter.training.monitor, charter.training.mode))
+    gain = gain_of(others, mine, modes_in(run, charter.training, results))
     if gain is None or gain.outcome != "loses" or gain.size > -(MUCH.points if gain.full else FAR_SHARE):
         return
     # Near zero, twice the others' error is nothing beside what all have learned.

@@ -14,6 +14,7 @@ from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.shared_values import final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.jobs.training.check_scope import UNCHECKED, unchecked_fault
 from p2pfl.node.jobs.training.own_result import check_of, decline_text
 from p2pfl.node.jobs.training.participation import participation_in
 
@@ -44,7 +45,7 @@ CUT_OFF = Mistake(
     "{name} reached {value:.3g}, and secure aggregation has cut it off at averaging.clip = {clip:g}",
     "scale the inputs and targets, or train anew with --set averaging.clip={larger}",
 )
-OF_RESULT = {each.kind for each in (CUT_OFF, FEW_AVERAGES, UNTRAINED, WORSE)}
+OF_RESULT = {UNCHECKED} | {each.kind for each in (CUT_OFF, FEW_AVERAGES, UNTRAINED, WORSE)}
 """No correction of the script mends these, since the job is over."""
 
 
@@ -60,7 +61,10 @@ def result_fault(run: Path, charter: Charter) -> Mistake | None:
         return worse.format(decline=decline_text(check, figures))
     if cut_off := next((each for each in read_mistakes(run) if each.kind == CUT_OFF.kind), None):
         return cut_off
-    return _lack_of_training(run, charter, continues=figures.continues) if has_stops else None
+    if has_stops and (fault := _lack_of_training(run, charter, continues=figures.continues)):
+        return fault
+    unchecked = unchecked_fault(run)
+    return None if is_allowed(run, unchecked) else unchecked  # Nothing else speaks against that result.
 
 
 def note_cut_off(run: Path, cut_off: CutOff) -> None:
