@@ -10,7 +10,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Bytes, Compute, Computed, Input, Key, Persisted, Train, Trained, Vector, WorkFailed
 from p2pfl.core.trace import Event
 from p2pfl.core.upload_log import Record
-from p2pfl.node.core_pool import usable_cores
+from p2pfl.learning.cpu_limit import usable_cores
 
 THREADS = max(1, usable_cores() - 1)
 """Most computations at a time. The loop needs a core, too, and further threads only evict each other's cached data."""

@@ -1,6 +1,7 @@
 """DP-SGD on a second device: the CPU's gradients, isolated rows, and few waits and copies."""
 
 import math
+import os
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -11,12 +12,16 @@ from torch import nn
 from torch.nn.functional import batch_norm, cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
+from p2pfl.core.terms import ExampleTerms
+from p2pfl.crypto.suite import suite
 from p2pfl.learning.dp_sgd import example_gradients
 from p2pfl.learning.dp_sgd.batch_width import Load, batch_width
 from p2pfl.learning.dp_sgd.clipped_sum import ClippedSum
+from p2pfl.learning.dp_sgd.dataset_gradients import dataset_gradients
 from p2pfl.learning.dp_sgd.factors import Factors
 from p2pfl.learning.dp_sgd.isolated_model import IsolatedModel
 from p2pfl.learning.dp_sgd.noisy_sum import CLIP_UNITS
+from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from tests.device import simulated
 from tests.device.chosen import DEVICE, needs_cuda, with_float64
 from tests.device.private import engine as any_engine
@@ -146,8 +151,26 @@ def test_a_step_waits_a_few_times_and_fetches_little_whatever_the_rows_and_tenso
         counted_step(engine(Wide(layers).to(DEVICE), BINARY[:rows], public_shapes=True))
         for layers, rows in ((1, 3), (6, 24))
     )
-    assert small["waits"] == large["waits"] == 4
+    assert small["waits"] == large["waits"] == 3
     assert large["fetched_bytes"] < 256
+
+
+@counts
+@pytest.mark.parametrize(("rows", "most_places"), [(256, 2.0), (1024, 1.5)])
+@pytest.mark.parametrize("is_read_by_row", [False, True], ids=["tensors", "list"])
+def test_one_call_holds_a_step_of_one_shape_and_few_of_its_places_are_empty(
+    rows, most_places, is_read_by_row, monkeypatch
+):
+    dataset = TensorDataset(torch.randint(4000, (4 * rows, 8)), torch.randint(2, (4 * rows,)))
+    noise = ExampleNoise(ExampleTerms(noise=4.29, clip=1.0, epsilon=3.0, rate=0.25), suite("aes"), os.urandom, 4 * rows)
+    private = dataset_gradients(
+        Wide().to(DEVICE), list(dataset) if is_read_by_row else dataset, cross_entropy, noise=noise, batch_size=1024
+    )
+    widths, add = [], ClippedSum.add
+    monkeypatch.setattr(ClippedSum, "add", lambda *given: widths.append(len(given[2])) or add(*given))
+    private.step()
+    (width,) = widths
+    assert rows < width <= most_places * rows
 
 
 @counts

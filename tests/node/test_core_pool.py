@@ -20,11 +20,12 @@ from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk, sum_chunk
+from p2pfl.learning import cpu_limit
 from p2pfl.learning.algorithms import spectral
 from p2pfl.learning.algorithms.engine import RoundContext
 from p2pfl.learning.space import Block, Space
 from p2pfl.node import core_pool
-from p2pfl.node.core_pool import usable_cores, using_cores
+from p2pfl.node.core_pool import using_cores
 
 CORES = 3
 VALUES = np.random.default_rng(0).normal(size=100_003).astype(np.float32)
@@ -57,9 +58,9 @@ def test_the_error_of_a_task_reaches_the_caller(meanwhile):
 @pytest.mark.parametrize(("limit", "expected"), [("150000 100000", 2), ("max 100000", 8)])
 def test_a_containers_limit_counts(tmp_path, monkeypatch, limit, expected):
     (tmp_path / "cpu.max").write_text(limit)
-    monkeypatch.setattr(core_pool, "CPU_LIMIT_FILE", tmp_path / "cpu.max")
+    monkeypatch.setattr(cpu_limit, "CPU_LIMIT_FILE", tmp_path / "cpu.max")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
-    assert usable_cores() == expected
+    assert cpu_limit.usable_cores() == expected
 
 
 def masked_and_summed(bits):

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 
 from p2pfl.learning.dp_sgd.isolated_model import LOGITS, IsolatedModel, Loss, Scores, unless_flagged
+from p2pfl.learning.dp_sgd.state_probe import is_stateless
 from p2pfl.learning.nested import Nested
 
 _OTHER_SCORES = (-0.25, 1.25)
@@ -35,11 +36,13 @@ class BinaryLoss:
 
     def __init__(self, loss: Loss | None) -> None:
         self._loss = loss
+        self._is_stateless = loss is None or is_stateless(loss)
         self._is_binary: dict[Hashable, bool] = {}
 
     def begin_step(self) -> None:
         """Probe anew. A loss may read the model, and it depends on the rows in which step a shape first occurs."""
-        self._is_binary.clear()
+        if not self._is_stateless:
+            self._is_binary.clear()
 
     def ratios(self, model: IsolatedModel, outputs: Scores, targets: Nested, losses: Tensor) -> Tensor | None:
         """Return the norm of the other label's gradient over that of the row's own, [n]; None for any other loss.
@@ -89,8 +92,8 @@ class BinaryLoss:
                 return _cross_entropy(score, target)
             return self._loss(_WithLogits(logits=score) if name == LOGITS else score, target).reshape(())
 
-        # Without a loss of the user's, there is nothing to undo.
-        with torch.enable_grad() if self._loss is None and scores.is_cpu else model.isolating_loss():
+        # Isolation takes time for each tensor of the model, and the usual losses leave nothing to undo.
+        with torch.enable_grad(), model.range_checks() if self._is_stateless else model.isolating_loss():
             leaf = scores.detach().requires_grad_()
             if len(scores) == 1:
                 losses = of_one(leaf[0].clone(), targets[0].clone())[None]

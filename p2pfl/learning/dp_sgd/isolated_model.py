@@ -57,9 +57,12 @@ class IsolatedModel:
     @contextmanager
     def protected(self, *, compares: bool = False) -> Iterator[None]:
         """Do `ReachableState.protected`, and keep values that are out of range from a device's kernels."""
-        checks = checks_on_cpu() if self._is_on_cpu else checks_on_device(self._flags)
-        with self.state.protected(compares=compares), checks:
+        with self.state.protected(compares=compares), self.range_checks():
             yield
+
+    def range_checks(self) -> AbstractContextManager[None]:
+        """Only keep values that are out of range from a device's kernels. That is enough for code without state."""
+        return checks_on_cpu() if self._is_on_cpu else checks_on_device(self._flags)
 
     @contextmanager
     def flagging(self) -> Iterator[list[Tensor]]:

@@ -13,6 +13,7 @@ from p2pfl.learning.dp_sgd.isolated_model import Example, IsolatedModel, Loss, u
 from p2pfl.learning.nested import Nested, on_tensors, tensors
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task
+from p2pfl.learning.tensors.copies import send
 
 HAS_STATE = (
     "the model or the loss keeps state between calls: its result for one synthetic row has changed, so one row could "
@@ -24,7 +25,6 @@ _WARM_UP_CALLS = 32
 _CLASSES = 10
 """So many labels are read in a step. If there are more, each step draws others."""
 _STATELESS = (torch.nn.functional.cross_entropy, Task.loss)
-"""The usual losses are spared the labels, which take several milliseconds in each step."""
 _Reading = dict[str, Tensor]
 _OF_MODEL = "loss of the model's outputs"
 _OF_LABEL = "label"
@@ -106,7 +106,7 @@ class StateProbe:
 
     def _labels(self, outputs: Sequence[Tensor], targets: Nested) -> dict[str, Tensor]:
         """Return targets of several classes, if the target is one number. A loss may keep state for each class."""
-        if getattr(self._loss, "__func__", self._loss) in _STATELESS:
+        if is_stateless(self._loss):  # The labels take several milliseconds in each step.
             return {}
         if not outputs or not isinstance(targets, Tensor) or targets.numel() != 1:
             return {}
@@ -129,6 +129,11 @@ class StateProbe:
             np.random.set_state(of_numpy)
 
 
+def is_stateless(loss: Loss) -> bool:
+    """Return whether a loss is one of the usual ones, which read and write nothing but their arguments."""
+    return getattr(loss, "__func__", loss) in _STATELESS
+
+
 def _any(conditions: Sequence[Tensor]) -> bool:
     """Return whether any of these scalars is true, and wait for a device once."""
     on_device = [each for each in conditions if not each.is_cpu]
@@ -144,7 +149,8 @@ def synthetic(like: Tensor) -> Tensor:
     """Return ones, or floats between 0 and 1 that differ: a normalization would turn equal ones into zeros."""
     if not like.is_floating_point() or like.layout != torch.strided:
         return torch.ones_like(like)
-    return torch.rand(like.shape, generator=torch.Generator().manual_seed(0), device="cpu").to(like)
+    values = torch.rand(like.shape, generator=torch.Generator().manual_seed(0), device="cpu")
+    return send(values.to(like.dtype), like.device)
 
 
 FILLS = (synthetic, torch.zeros_like, torch.ones_like)

@@ -4,7 +4,6 @@ Invariant: no noise serves twice. Each piece has a secret stream of its own, whi
 stored. A step's noise is reachable only within that step, so it is lost if the step fails or the process ends.
 """
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.crypto.masking.gaussian import Gaussian
+from p2pfl.learning.cpu_limit import usable_cores
 from p2pfl.learning.tensors.copies import MAX_PINNED, has_streams
 
 PIECE = 1 << 18
@@ -40,12 +40,14 @@ def drawing(streams: Sequence[Gaussian], size: int, device: torch.device) -> Ite
         stream, values = pieces[number]
         values[:] = stream.take(len(values))
 
-    threads = ThreadPoolExecutor(min(_MAX_THREADS, os.process_cpu_count() or 1), "p2pfl-noise")
+    # The last piece is the shortest, and the step's own thread draws it while a device idles.
+    *early, last = range(len(pieces))
+    threads = ThreadPoolExecutor(min(_MAX_THREADS, usable_cores()) if early else 1, "p2pfl-noise")
     try:
-        ahead = [threads.submit(draw, number) for number in range(1, len(pieces))]
+        ahead = [threads.submit(draw, number) for number in early]
 
         def finish() -> Tensor:
-            draw(0)
+            draw(last)
             for each in ahead:
                 each.result()
             return noise.to(device, non_blocking=is_pinned)

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.learning import cpu_limit
 from p2pfl.learning.dp_sgd import arithmetic, step_noise, steps
 from p2pfl.learning.dp_sgd.noisy_sum import DEVIATION
 from tests.learning.dp_sgd.sums import engine
@@ -46,6 +47,16 @@ def test_the_noise_is_drawn_while_the_gradients_are_computed(monkeypatch):
     monkeypatch.setattr(private.clipped, "sum", lambda rows: has_overlapped.append(has_drawn.wait(60)) or own_sum(rows))
     private.step()
     assert has_overlapped == [True]
+
+
+def test_a_containers_limit_bounds_the_threads(tmp_path, monkeypatch):
+    (tmp_path / "cpu.max").write_text("200000 100000")
+    monkeypatch.setattr(cpu_limit, "CPU_LIMIT_FILE", tmp_path / "cpu.max")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
+    sizes, pool = [], step_noise.ThreadPoolExecutor
+    monkeypatch.setattr(step_noise, "ThreadPoolExecutor", lambda size, name: sizes.append(size) or pool(size, name))
+    engine(nn.Linear(16, 100)).step()
+    assert sizes == [2]
 
 
 def test_a_thread_that_fails_releases_no_gradient(monkeypatch):
