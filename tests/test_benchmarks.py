@@ -38,6 +38,7 @@ TINY = {
     "differing_sites": "--only codes --epochs 2",
     "pooled_fit": "--rows 2000 --columns 10 --repeats 1",
     "private_step": "--repeats 1 --only linear",
+    "private_trainers": "--rounds 1 --only '128, 64'",
     "ranks": "--megabytes 1 --rounds 2",
     "real_tables": "--seeds 1 --only progression",
     "round": "--repeats 1",

@@ -227,7 +227,7 @@ def steps_before(round: int, position: Position, plan: Plan) -> int:
         length, longer_rounds = divmod(plan.total, plan.rounds)
         count = max(count, round * length + min(round, longer_rounds))
     # DP-SGD refuses a round without steps, so a repeated round must not use one up.
-    return min(count, round) if plan.is_private else count
+    return min(count, round) if plan.is_private and not plan.has_trainer else count
 
 
 def steps_in(round: int, done: int, plan: Plan) -> int:
@@ -235,6 +235,8 @@ def steps_in(round: int, done: int, plan: Plan) -> int:
     if plan.total is None:
         return plan.local_steps if plan.has_trainer else 1
     steps_left = max(plan.total - done, 0)
+    if plan.has_trainer and plan.is_private:  # Each round is paid for as a whole, also one that is repeated.
+        return min(plan.total // max(plan.rounds, 1), steps_left)
     if plan.has_trainer and not plan.has_window:
         # After missed rounds, a trainer is behind the job, and goes to its own next end of a round. After a repeated
         # round, or those of 0.8.0, it is ahead, and makes short rounds until the job has caught up.

@@ -286,8 +286,6 @@ class Session:
         self.end.take_result()
 
     def verify_can_be_private(self) -> None:
-        if self._has_trainer:
-            raise unsupported("a trainer's callback")
         if self._ranks is not None:
             raise unsupported("several ranks")
         if not is_torch_model(self.weights.model):
@@ -436,6 +434,7 @@ class Session:
             code=self._code,
             has_summed=self._has_summed,
             unit=None if self.private is None else self.private.unit,
+            noisy_count=None if self.private is None else self.private.planned_count,
             total_steps=self.total_steps,
             own_statistics=self._statistics.is_wanted,
             described=self.described,

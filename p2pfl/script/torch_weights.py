@@ -63,7 +63,7 @@ class TorchWeights:
         is_first_rank: False in the other ranks, which take part in each read but get no tensors.
         keep: the script's objects, and from `keep_unlisted` on also the optimizers and schedulers that it has left out.
         lost: after `restore`, what that could not restore, if anything matters.
-        private_loss: the loss of `federation.private`, whose state `evaluate=` must not change either.
+        private_loss: the loss of DP-SGD, whose state `evaluate=` must not change either.
 
     Raises:
         InvalidConfig: `keep` has the model or an object without a state, or the model's weights cannot be written.
@@ -184,6 +184,11 @@ class TorchWeights:
             self._late += late
             self._add_to_keep(late)
             self._warn(MADE_LATE.format(names=some([type(each).__name__ for each in late])))
+
+    def keep_also(self, objects: Sequence[Any]) -> None:
+        """List what a trainer has made since it joined. It precedes `keep_unlisted`."""
+        self._add_to_keep(objects)
+        self._listed = len(self.keep)
 
     def keep_unlisted(self) -> list[Any]:
         """Add the model's other optimizers and schedulers to `keep`, and return them. It precedes `restore`."""

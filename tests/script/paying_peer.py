@@ -37,9 +37,9 @@ def rows(count=40):
     return TensorDataset(inputs, (inputs[:, 0] > 0).long())
 
 
-def make_members(path, **training):
+def make_members(path, model=None, **training):
     """Return three members' folders. The last one's dataset names persons."""
-    p2pfl.save_model(new_model(), path / "start.safetensors")
+    p2pfl.save_model(model or new_model(), path / "start.safetensors")
     averaging = {"weights": "samples", "samples_max": 1000, "weight_classes": None}
     training = {"rounds": ROUNDS, "local_steps": STEPS} | training
     terms = with_script_noise({"training": training, "averaging": averaging}, 3)
@@ -125,3 +125,14 @@ class Paying:
             trained, _ = worker.train(round, vector, 60, True)
             self.sent.append(trained)
             vector = trained.vector
+
+
+class PayingOnce(Paying):
+    """Stays finished after its rounds, as a real peer does. A trainer's callback connects once more at its end."""
+
+    _has_finished = False
+
+    def connect(self):
+        channel = None if self._has_finished else super().connect()
+        self._has_finished = channel is None
+        return channel

@@ -11,10 +11,11 @@ items of a very long container. `autograd_check` looks for their effect.
 
 import dis
 import sys
+from abc import ABC, abstractmethod
 from argparse import Namespace
 from array import array
 from collections import OrderedDict, UserDict, UserList, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property, lru_cache, partial
 from itertools import chain, compress
@@ -78,6 +79,14 @@ class _Holder(NamedTuple):
     """The plain dict of which `read` returns a copy, if there is one."""
 
 
+class Bounded(ABC):
+    """A model or a loss that leads to a trainer, and so to data and to other threads' objects."""
+
+    @abstractmethod
+    def unsearched(self) -> Iterable[object]:
+        """Return the objects that the search does not enter."""
+
+
 class ReachableState:
     """The state of a model and a loss as it is now.
 
@@ -88,6 +97,9 @@ class ReachableState:
 
     def __init__(self, model: nn.Module, loss: object) -> None:
         search = _Search()
+        for root in (model, loss):
+            if isinstance(root, Bounded):
+                search.leave_out(root.unsearched())
         search.add(MODEL, model)
         search.add("loss", loss)
         self.changed: set[str] = set()
@@ -230,6 +242,9 @@ class _Search:
                 self._visit(*self._waiting.popleft())
             for holder in self._by_name:  # Code that was found since may mention more of their names.
                 self._follow_all(holder.path, holder.read())
+
+    def leave_out(self, values: Iterable[object]) -> None:
+        self._seen.update((id(value), value) for value in values)
 
     def _is_new(self, value: object) -> bool:
         if type(value) in _CONSTANTS or id(value) in self._seen:

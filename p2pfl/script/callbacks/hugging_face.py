@@ -2,6 +2,7 @@
 
 `TrainerRounds` divides the trainer's steps among the federation's rounds. This file connects it to the trainer's hooks:
 
+    train             in a job with DP-SGD, lets `PrivateTrainer` replace the loader and the step
     on_train_begin    joins the federation
     on_step_end       counts the step; after a round's last one, `RoundEnds` then exchanges the model for the average
     on_train_end      gives the model the last average; `_AfterAll` then leaves the federation
@@ -15,8 +16,9 @@ The callback then corrects the trainer's step, its epoch, and its position in th
 import copy
 import inspect
 import math
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import wraps
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -44,8 +46,10 @@ from p2pfl.script.callbacks.hugging_face_checkpoints import (
     stateful_parts,
     stateless_callbacks,
 )
+from p2pfl.script.callbacks.hugging_face_private import PrivateTrainer
 from p2pfl.script.callbacks.hugging_face_rounds import RoundEnds
 from p2pfl.script.callbacks.hugging_face_short_step import filling_short_step
+from p2pfl.script.callbacks.private_job import has_dp_sgd
 from p2pfl.script.callbacks.reference import renew_references
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
@@ -81,7 +85,8 @@ class HuggingFaceCallback(TrainerCallback):
         folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
         options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run`, with
             shared metrics or with `training.patience`, `evaluate` defaults to the trainer's, on its `eval_dataset`;
-            None turns that off.
+            None turns that off. A job with DP-SGD also takes `persons`, `public_shapes`, `held_out`,
+            `held_out_persons` and `outputs`, as `federation.private` does.
 
     Attributes:
         metrics: after the training, the final model's metrics over all members, if the job shares them.
@@ -93,11 +98,22 @@ class HuggingFaceCallback(TrainerCallback):
         self.metrics: dict[str, Any] = {}
         self._rounds: TrainerRounds
         self._round_ends: RoundEnds
+        self._private: PrivateTrainer | None = None
         self._has_restarted = False
         self._interrupted_epoch = ExitStack()
         self._has_begun_after_last_round = False
         """Whether the script has no step left, not even to repeat. A trainer cannot be stopped before its first step.
         `on_train_end` undoes that step by loading the last average, and until then the trainer must not save."""
+
+    def _before_loop(self, trainer: Any, undo: ExitStack) -> None:
+        """In a job with DP-SGD, join before the trainer makes its loader and its schedule."""
+        verify_version("transformers", __version__, OLDEST)
+        _verify_model(trainer.model)
+        undo.callback(setattr, self, "_private", None)
+        if has_dp_sgd(self._folder, self._options.get("job"), trainer.model):
+            evaluate = _evaluate_for(trainer, self._options, lambda: private.evaluating())  # noqa: PLW0108 - made next
+            options = self._options | {"evaluate": evaluate, "tokenizer": _tokenizer_of(trainer)}
+            self._private = private = PrivateTrainer(trainer, self._folder, options, undo)
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
@@ -113,7 +129,9 @@ class HuggingFaceCallback(TrainerCallback):
         if any(isinstance(each, EarlyStoppingCallback) for each in handler.callbacks):
             warn(STOPS_ALONE.format(name="EarlyStoppingCallback"))
         options = self._options | {"evaluate": _evaluate_for(trainer, self._options)}
-        options["tokenizer"] = parts.get("processing_class") or getattr(trainer.data_collator, "tokenizer", None)
+        options["tokenizer"] = _tokenizer_of(trainer)
+        if self._private is not None:
+            self._private.prepare(keep)
         in_epoch = _steps_per_epoch(parts["train_dataloader"], args)
 
         def before_start(session: Session) -> None:
@@ -128,6 +146,7 @@ class HuggingFaceCallback(TrainerCallback):
             options,
             steps_in_epoch=in_epoch,
             before_start=before_start,
+            private=None if self._private is None else self._private.job,
         )
         # A new list, because the trainer is iterating over the old one.
         handler.callbacks = [_BeforeAll(), *_scripts_callbacks(handler), _AfterAll(self._rounds, trainer)]
@@ -168,6 +187,27 @@ class HuggingFaceCallback(TrainerCallback):
         has_loaded_best = bool(args.load_best_model_at_end) and state.best_model_checkpoint is not None
         self._rounds.take_last_average(has_loaded_checkpoint=has_loaded_best)
         self.metrics = self._rounds.metrics
+
+
+def _hook_into(loop: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the loop of `Trainer.train`. No hook comes before its loader: `add_callback` skips `on_init_end`."""
+
+    @wraps(loop)
+    def hooked(trainer: Trainer, *arguments: Any, **options: Any) -> Any:
+        with ExitStack() as undo:
+            for each in trainer.callback_handler.callbacks:
+                if isinstance(each, HuggingFaceCallback):
+                    each._before_loop(trainer, undo)
+            return loop(trainer, *arguments, **options)
+
+    return hooked
+
+
+Trainer._inner_training_loop = _hook_into(Trainer._inner_training_loop)  # type: ignore[method-assign]
+
+
+def _tokenizer_of(trainer: Any) -> Any:
+    return trainer.processing_class or getattr(trainer.data_collator, "tokenizer", None)
 
 
 def _scripts_callbacks(handler: Any) -> list[Any]:
@@ -249,7 +289,9 @@ class _AfterAll(TrainerCallback):
             warn(LOCAL_CHECKPOINT.format(path=best))
 
 
-def _evaluate_for(trainer: Any, options: Mapping[str, Any]) -> Evaluate | None:
+def _evaluate_for(
+    trainer: Any, options: Mapping[str, Any], context: Callable[[], AbstractContextManager[None]] = nullcontext
+) -> Evaluate | None:
     """Return the script's `evaluate`, or else the trainer's, in a form that can be called from a hook."""
     has_default = "evaluate" not in options and trainer.eval_dataset is not None
     function = (lambda _: trainer.evaluate()) if has_default else options.get("evaluate")
@@ -257,7 +299,7 @@ def _evaluate_for(trainer: Any, options: Mapping[str, Any]) -> Evaluate | None:
         return None
 
     def evaluate(model: Any) -> Any:
-        with _unnoticed(trainer), _counting(trainer) as counts:
+        with context(), _unnoticed(trainer), _counting(trainer) as counts:
             metrics = function(model)
         is_from_trainer = isinstance(metrics, Mapping) and any(
             str(name).endswith("_steps_per_second") for name in metrics

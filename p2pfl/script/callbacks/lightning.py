@@ -5,7 +5,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -17,7 +17,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.script.callbacks.evaluation import default_evaluate
 from p2pfl.script.callbacks.lightning_checkpoints import KeptCheckpoint, files_of, skip_step
 from p2pfl.script.callbacks.lightning_internals import Counters
+from p2pfl.script.callbacks.lightning_private import PrivateFit
 from p2pfl.script.callbacks.lightning_validation import logged_in_validation, validate
+from p2pfl.script.callbacks.private_job import has_dp_sgd
 from p2pfl.script.callbacks.rounds import LOCAL_CHECKPOINT, STOPS_ALONE, TrainerRounds
 from p2pfl.script.callbacks.versions import verify_version
 from p2pfl.script.joined import kept_objects
@@ -53,7 +55,8 @@ class LightningCallback(Callback):
         folder: the member's folder, with a charter that all have signed. `p2pfl run` needs none.
         options: further arguments of `p2pfl.join`, such as `job`, `examples` or `evaluate`. Under `p2pfl run`, with
             shared metrics or with `training.patience`, `evaluate` defaults to the module's `validation_step`;
-            None turns that off.
+            None turns that off. A job with DP-SGD also takes `persons`, `public_shapes`, `held_out`,
+            `held_out_persons` and `outputs`, as `federation.private` does.
 
     Attributes:
         metrics: after the training, the final model's metrics over all members, if the job shares them.
@@ -65,6 +68,9 @@ class LightningCallback(Callback):
         self.metrics: dict[str, Any] = {}
         self._rounds: TrainerRounds | None = None
         """None outside of `fit`."""
+        self._private: PrivateFit | None = None
+        self._undo = ExitStack()
+        """Gives the trainer back what is replaced during `fit`."""
         self._is_fitting = False
         self._losses: list[Tensor] = []
         """The loss of each batch of this round."""
@@ -77,16 +83,37 @@ class LightningCallback(Callback):
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Refuse a call of the trainer from within its `fit`, which that would not survive."""
-        del trainer, pl_module, stage
+        del pl_module
         if self._is_fitting:
             raise InvalidConfig(
                 "the trainer cannot be called during its fit; without evaluate=, p2pfl runs validation_step itself"
             )
+        if stage == "fit":  # No hook comes between the module's `setup`, which may make the rows, and the schedules.
+            vars(trainer.strategy)["setup_optimizers"] = self._set_up_optimizers
+            self._undo.callback(vars(trainer.strategy).pop, "setup_optimizers", None)
+
+    def _set_up_optimizers(self, trainer: Trainer) -> None:
+        """In a job with DP-SGD, join before the trainer makes its loader and its schedules."""
+        del vars(trainer.strategy)["setup_optimizers"]
+        with _ending_on_sigterm():
+            if not has_dp_sgd(self._folder, self._options.get("job"), trainer.lightning_module):
+                trainer.strategy.setup_optimizers(trainer)
+                return
+            _verify_settings(trainer)
+            self._undo.callback(setattr, self, "_private", None)
+            self._private = PrivateFit(trainer, self._folder, self._options_for(trainer), self._undo)
+
+    def _options_for(self, trainer: Trainer) -> dict[str, Any]:
+        def validated() -> dict[str, Any]:
+            with nullcontext() if self._private is None else self._private.validating():
+                return _validate(trainer)
+
+        return {"evaluate": default_evaluate(validated) if trainer.enable_validation else None} | self._options
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and wait for the first round's model."""
-        verify_version(Trainer.__module__.partition(".")[0], __version__, OLDEST)
         _verify_settings(trainer)
+        _verify_early_stopping(trainer)
         finetuners = _callbacks_of(trainer, callbacks.BaseFinetuning)
         counters = Counters(trainer, finetuners)
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
@@ -94,9 +121,9 @@ class LightningCallback(Callback):
         keep = [counters, *trainer.optimizers, *schedules]
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
             keep.append(scaler)
-        options = dict(self._options)
-        if trainer.enable_validation:
-            options.setdefault("evaluate", default_evaluate(lambda: _validate(trainer)))
+        options = self._options_for(trainer)
+        if self._private is not None:
+            self._private.prepare(keep)
         planned = _planned_steps(trainer)
         self._planned_epoch_steps = None if planned in (None, trainer.max_steps) else _steps_in_epoch(trainer)
         self._is_fitting = True
@@ -109,6 +136,7 @@ class LightningCallback(Callback):
                 options,
                 steps_in_epoch=self._planned_epoch_steps,
                 unfreezes=bool(finetuners),
+                private=None if self._private is None else self._private.job,
             )
         if self._rounds.steps.is_repeat:  # Checkpoints are due, and named, as at the last step.
             done = self._rounds.steps.done
@@ -122,7 +150,7 @@ class LightningCallback(Callback):
         self._has_trained = False
         _choose_folders(trainer, self._rounds)
         _restore_callbacks(trainer, self._rounds, [*finetuners, *kept_objects(options.get("keep"))])
-        _set_callbacks(trainer, [_BeforeAll(), *_callbacks_of(trainer), _AfterAll(self._rounds, counters)])
+        _set_callbacks(trainer, [_BeforeAll(), *_callbacks_of(trainer), _AfterAll(self._rounds, counters, self._undo)])
         if self._rounds.is_finished:
             _stop(trainer)
         elif self._rounds.is_resumed:
@@ -136,6 +164,8 @@ class LightningCallback(Callback):
 
         Lightning validates and writes its checkpoints after this hook, so these see the average.
         """
+        if self._private is not None:
+            self._private.end_batch()
         if self._rounds is None or self._rounds.is_finished:
             return
         if isinstance(outputs, Mapping) and isinstance(outputs.get("loss"), Tensor):
@@ -172,6 +202,8 @@ class LightningCallback(Callback):
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Forget the rounds, so that the trainer can be copied again."""
         del trainer, pl_module, stage
+        if self._rounds is None:  # Otherwise `_AfterAll` follows.
+            self._undo.close()
         self._rounds = None
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
@@ -182,6 +214,7 @@ class LightningCallback(Callback):
         if self._rounds is not None:
             self._rounds.close(exception)
             self._rounds = None
+        self._undo.__exit__(type(exception), exception, exception.__traceback__)
 
     def _steps_of_batch(self, trainer: Trainer, module: LightningModule) -> int:
         """Return the progress of the last batch, in the unit of `_planned_steps`.
@@ -212,7 +245,8 @@ class _BeforeAll(Callback):
 class _AfterAll(Callback):
     """The last callback during `fit`, which sees what the others have done to the model."""
 
-    def __init__(self, rounds: TrainerRounds, counters: Counters) -> None:
+    def __init__(self, rounds: TrainerRounds, counters: Counters, undo: ExitStack) -> None:
+        self._undo = undo
         self._rounds = rounds
         self._counters = counters
 
@@ -237,7 +271,8 @@ class _AfterAll(Callback):
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         del pl_module, stage
         _detach(trainer)
-        self._rounds.finish()
+        with self._undo:
+            self._rounds.finish()
 
 
 def _choose_folders(trainer: Trainer, rounds: TrainerRounds) -> None:
@@ -353,6 +388,7 @@ def _renew_last(trainer: Trainer, checkpoint: callbacks.ModelCheckpoint) -> None
 
 
 def _verify_settings(trainer: Trainer) -> None:
+    verify_version(Trainer.__module__.partition(".")[0], __version__, OLDEST)
     if "deepspeed" in type(trainer.strategy).__name__.lower():
         raise InvalidConfig("DeepSpeed steps its own copy of the weights, which no average reaches; use DDP")
     if trainer.global_step and Path(trainer.ckpt_path or "").name.startswith("hpc_ckpt_"):
@@ -372,6 +408,9 @@ def _verify_settings(trainer: Trainer) -> None:
             "ModelPruning renames the weights and masks others at each member, so they cannot be averaged; remove it "
             "from the trainer's callbacks, and prune the global model after the training"
         )
+
+
+def _verify_early_stopping(trainer: Trainer) -> None:
     has_no_end = trainer.max_epochs == _DEFAULT_EPOCHS and trainer.max_steps == _NO_LIMIT
     if has_no_end and _callbacks_of(trainer, callbacks.EarlyStopping):
         raise InvalidConfig(

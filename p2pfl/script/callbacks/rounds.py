@@ -10,10 +10,11 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import RoundFailed
 from p2pfl.core.text import round_text
 from p2pfl.script.callbacks.folders import unshared_folder
 from p2pfl.script.callbacks.overwrite_watch import OverwriteWatch
+from p2pfl.script.callbacks.private_job import PrivateJob, options_of_join
 from p2pfl.script.callbacks.states import CallbackStates, Kind
 from p2pfl.script.joined import kept_objects, open_session
 from p2pfl.script.loop.lifetime import Lifetime
@@ -80,6 +81,7 @@ class TrainerRounds:
         steps_in_epoch: the planned steps of an epoch, if they are known.
         unfreezes: whether frozen parameters may be trained later. A trial's initial model then has none frozen.
         before_start: is called after joining, while the model still has the script's own weights.
+        private: in a job with DP-SGD, what has joined it and is prepared. `folder` and `options` are then unused.
 
     Raises:
         InvalidConfig: as `p2pfl.join` does, or the trainer plans fewer steps than there are rounds.
@@ -96,22 +98,25 @@ class TrainerRounds:
         steps_in_epoch: int | None = None,
         unfreezes: bool = False,
         before_start: Callable[[Session], None] = lambda _: None,
+        private: PrivateJob | None = None,
     ) -> None:
         self.has_average = False
         """Whether no batch has begun since the last round ended."""
         self._watch = OverwriteWatch(model)
-        self._lifetime = Lifetime()
-        if "total_steps" in options:
-            raise InvalidConfig("p2pfl: the callback counts the trainer's own steps; remove total_steps")
-        options = {**options, "keep": [*keep, *kept_objects(options.get("keep"))]}
+        self._lifetime = Lifetime() if private is None else private.lifetime
+        options = {**options_of_join(options), "keep": [*keep, *kept_objects(options.get("keep"))]}
         self._schedule_free = [each for each in optimizers_of(model, keep) if train_mode_of(each) is not None]
         with self._lifetime.closing_on_error():
-            with unfrozen(model.parameters() if unfreezes else ()):
-                self._session = open_session(self._lifetime, folder, model, None, has_trainer=True, **options)
+            if private is None:
+                with unfrozen(model.parameters() if unfreezes else ()):
+                    self._session = open_session(self._lifetime, folder, model, None, has_trainer=True, **options)
+            else:
+                self._session = private.session
             self._session.outer_step.can_wait = True
             self.steps = Steps(self._session, self._lifetime, planned_steps)
             self.states = CallbackStates(self._session)
-            self._note_epochs(steps_in_epoch)
+            if private is None:
+                self._note_epochs(steps_in_epoch)
             before_start(self._session)
             self._watch.note_trained()
             self.steps.start()
@@ -198,7 +203,7 @@ class TrainerRounds:
 
     def next_round(self, loss: float | None) -> None:
         """End the round, given its mean loss. Return when the model has the next average."""
-        self._session.loss = loss
+        self._session.loss = loss if self._session.private is None else None
         self.states.note_owed(self.steps.done)
         self._load_evaluated_weights()
         self._watch.note_trained()

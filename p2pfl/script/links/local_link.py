@@ -113,7 +113,7 @@ class LocalLink:
         from p2pfl.learning.dp_sgd.steps import ExampleNoise  # noqa: PLC0415 - imports torch
 
         noise = ExampleNoise.of(self._terms.charter, os.urandom)
-        return None if noise is None else noise.draw_count(hello.examples or 0)
+        return None if noise is None else hello.noisy_count or noise.draw_count(hello.examples or 0)
 
     def _after_evaluation(self, evaluation: Evaluated) -> Request | None:
         listed = {} if has_own_lists() else self._terms.charter.shared_metrics

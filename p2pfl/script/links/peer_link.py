@@ -11,6 +11,7 @@ from safetensors import SafetensorError
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
+from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
 from p2pfl.node.disk.own_statistics import Own, OwnStatisticsFiles, Statistics, is_judged_with_own, note_script
@@ -130,7 +131,11 @@ class PeerLink:
         if isinstance(self._peer, JobPeer) and self._peer.survey:
             return Terms("", "", {}, [], survey_text=self._peer.survey.model_dump_json(), person=self._peer.person)
         is_continued = isinstance(self._peer, JobPeer) and self._peer.is_continued
-        return replace(read_terms(self._peer.home().charter_path), is_continued=is_continued)
+        home = self._peer.home()
+        terms = read_terms(home.charter_path)
+        hides_count = terms.charter.is_private_script and terms.charter.hides_examples
+        count = kept_count(home.run_path, terms.charter.hash()) if hides_count else None
+        return replace(terms, is_continued=is_continued, noisy_count=count)
 
     def secure_sum(self, values: Values) -> Values:
         """See `Link.secure_sum`.

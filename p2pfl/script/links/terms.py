@@ -32,6 +32,7 @@ class Terms:
         base: those of the `constants` that the initial model's file has only as hashes.
         inputs: the content of the charter's list of inputs; empty if it has none.
         is_continued: whether the job begins with the model of an earlier one.
+        noisy_count: under DP-SGD, the noisy number of rows or persons with which this member has begun the job.
         survey_text: the charter as JSON if the job is a survey. It then has no other terms, but for `person`.
         person: in a survey, the column that the member's dataset names as its persons.
     """
@@ -45,6 +46,7 @@ class Terms:
     base: dict[str, Hashed] = field(default_factory=dict)
     inputs: str = ""
     is_continued: bool = False
+    noisy_count: int | None = None
     survey_text: str = ""
     person: str | None = None
 

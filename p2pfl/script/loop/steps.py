@@ -38,11 +38,13 @@ class Steps:
         self._position = session.position
         self._last_timed = 0
         self.total = total
+        self._own_total = None if session.plan.has_trainer and session.plan.is_private else total
+        """None if the job sets the length."""
         self._loop: LoopKind = "unknown"
         self.note_loop(_loop_at_join(session))
         self.parts = 1 if total is None else _parts_of_step(session, total)
         session.set_length(total, self.parts)
-        if total is not None and (role := own_role()) is not None:
+        if self._own_total is not None and (role := own_role()) is not None:
             role.tell("has_own_length")
 
     @property
@@ -75,7 +77,7 @@ class Steps:
         is_news = self._loop == "unknown" or self._loop != loop == "rounds"
         if is_news and self._session.training.rounds:
             self._loop = loop
-            self._session.store_note(Length(self.total, loop))
+            self._session.store_note(Length(self._own_total, loop))
 
     def start(self) -> None:
         """Connect, and wait for a round's model. The peer asks for an unfinished round again."""
@@ -149,7 +151,7 @@ def with_rounds(rounds: int) -> str:
 
 
 def _loop_at_join(session: Session) -> LoopKind:
-    if session.terms.charter.is_private_script and not session.plan.has_trainer:
+    if session.terms.charter.is_private_script:
         return "rounds"
     return "steps" if session.plan.has_trainer or _obstacle_to_parts(session) else "unknown"
 

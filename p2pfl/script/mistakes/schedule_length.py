@@ -25,8 +25,8 @@ class ScheduleLengths:
     """Measures how fast the schedules in `keep` move. Each is judged once, when it has first moved."""
 
     def __init__(self, keep: Sequence[Any]) -> None:
-        schedules = [each for each in map(bare_schedule, keep) if _length_of(each)]
-        self._own = [(each, _length_of(each), _ends_of(each)) for each in schedules]
+        schedules = [each for each in map(bare_schedule, keep) if length_of(each)]
+        self._own = [(each, length_of(each), _ends_of(each)) for each in schedules]
         self._starts = [(each, each.last_epoch) for each in schedules]
         self._passes = 0
 
@@ -34,7 +34,7 @@ class ScheduleLengths:
         """Note that `keep` has its stored states. A schedule that has been made far longer keeps its new length."""
         self._starts = [(each, each.last_epoch) for each, _ in self._starts]
         for schedule, length, ends in self._own:
-            if _length_of(schedule) < _FAR * length:
+            if length_of(schedule) < _FAR * length:
                 for part, settings in ends:
                     vars(part).update(settings)
 
@@ -46,7 +46,7 @@ class ScheduleLengths:
         found = []
         for schedule, steps in moved:
             # A first pause may be a warm-up, or the schedule's pace. Neither reading may fit.
-            lengths = (_length_of(schedule) / steps + self._passes - 1, _length_of(schedule) / steps * self._passes)
+            lengths = (length_of(schedule) / steps + self._passes - 1, length_of(schedule) / steps * self._passes)
             if all(abs(length - rounds) > _TOLERANCE * rounds for length in lengths):
                 kind, length = type(schedule).__name__, counted(max(round(lengths[0]), 1), "round")
                 is_certain = max(lengths) < _FAR * rounds and not getattr(schedule, "end_factor", 0)
@@ -59,12 +59,12 @@ def _ends_of(schedule: Any) -> list[tuple[Any, dict[str, Any]]]:
     return [(part, {name: vars(part)[name] for name in _ENDS if name in vars(part)}) for part in parts]
 
 
-def _length_of(schedule: Any) -> float:
+def length_of(schedule: Any) -> float:
     """Return the steps after which a schedule of torch or transformers has decayed; 0 if it tells of no such end."""
     if not is_instance(schedule, _SCHEDULERS, "LRScheduler") or is_instance(schedule, _SCHEDULERS, "ConstantLR"):
         return 0
     if is_instance(schedule, _SCHEDULERS, "SequentialLR"):
-        last = _length_of(schedule._schedulers[-1])
+        last = length_of(schedule._schedulers[-1])
         return last and last + float(max(schedule._milestones, default=0))
     settings = vars(schedule)
     if settings.get("end_factor", 0) >= settings.get("start_factor", 1):  # a warm-up

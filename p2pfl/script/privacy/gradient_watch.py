@@ -3,6 +3,7 @@
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
@@ -61,7 +62,7 @@ class GradientWatch:
         self.release()
         self._unused_gradients = 0
         self._has_stepped = False
-        self._hook.enter_context(register_optimizer_step_pre_hook(self._check))
+        self._hook.enter_context(register_optimizer_step_pre_hook(self._before_step))
 
     def note_gradient(self) -> None:
         self._unused_gradients += 1
@@ -71,7 +72,21 @@ class GradientWatch:
     def release(self) -> None:
         self._hook.close()
 
-    def _check(self, optimizer: Optimizer, *_: object) -> None:
+    def _before_step(self, optimizer: Optimizer, arguments: Any, options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        """Check the gradient that the step will use. In Lightning, only the step's closure sets it."""
+        closure = options.get("closure")
+        if closure is None:
+            self._check(optimizer)
+            return arguments, options
+
+        def checked() -> Any:
+            loss = closure()
+            self._check(optimizer)
+            return loss
+
+        return arguments, options | {"closure": checked}
+
+    def _check(self, optimizer: Optimizer) -> None:
         optimized = {parameter for group in optimizer.param_groups for parameter in group["params"]}
         if not self._unused_gradients or optimized.isdisjoint(self._trained):
             return

@@ -3,6 +3,7 @@
 It catches mistakes of the member's own script. It is no defense against a script that means harm.
 """
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -16,6 +17,7 @@ from torch.utils.hooks import unserializable_hook
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.dp_sgd.spectral_norms import iterates, one_power_iteration
 from p2pfl.learning.tensors.pieces import checksum
+from p2pfl.script.optimizers.schedules import bare_schedule
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake
 
@@ -29,7 +31,7 @@ USED_OPTIMIZER = (
 )
 FOLLOWS_METRIC = Mistake(
     "schedule-follows-metric",
-    "ReduceLROnPlateau lets a metric steer updates, and epsilon does not cover the rows behind it",
+    "{kind} lets a metric steer updates, and epsilon does not cover the rows behind it",
     "use a fixed schedule, such as CosineAnnealingLR",
     caller="federation.private",
 )
@@ -67,7 +69,8 @@ class ModelGuard:
             if parameter.requires_grad:
                 self._hooks.enter_context(parameter.register_hook(self._refuse_gradient))
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._verify_unused))
-        self._watch_plateaus()
+        for kind in _following_metrics():
+            self._watch_schedules(kind)
         self._buffers = self._checksums()
 
     @contextmanager
@@ -77,6 +80,12 @@ class ModelGuard:
             self.verify_buffers()
             one_power_iteration(self._model)
             self._buffers = self._checksums()
+        with self.allowing_backward():
+            yield
+
+    @contextmanager
+    def allowing_backward(self) -> Iterator[None]:
+        """Allow backward passes whose gradients are dropped, or get noise."""
         self._is_in_step = True
         try:
             yield
@@ -92,18 +101,18 @@ class ModelGuard:
     def release(self) -> None:
         self._hooks.close()
 
-    def _watch_plateaus(self) -> None:
+    def _watch_schedules(self, kind: Any) -> None:
         """Stop the step of one that the script makes later. torch has no hook for schedulers."""
-        step = ReduceLROnPlateau.step
+        step = kind.step
 
-        def checked_step(schedule: ReduceLROnPlateau, *arguments: Any, **options: Any) -> None:
+        def checked_step(schedule: Any, *arguments: Any, **options: Any) -> None:
             optimized = {each for group in schedule.optimizer.param_groups for each in group["params"]}
             if not optimized.isdisjoint(self._model.parameters()):
-                stop(FOLLOWS_METRIC)
+                stop(FOLLOWS_METRIC.format(kind=kind.__name__))
             step(schedule, *arguments, **options)
 
-        setattr(ReduceLROnPlateau, "step", checked_step)  # noqa: B010 - mypy refuses to assign a method
-        self._hooks.callback(setattr, ReduceLROnPlateau, "step", step)
+        kind.step = checked_step
+        self._hooks.callback(setattr, kind, "step", step)
 
     def _checksums(self) -> dict[str, int]:
         return {name: checksum(buffer) for name, buffer in self._model.named_buffers()}
@@ -133,5 +142,12 @@ class ModelGuard:
 
 
 def _verify_schedules(keep: Sequence[Any]) -> None:
-    if any(isinstance(each, ReduceLROnPlateau) for each in keep):
-        stop(FOLLOWS_METRIC)
+    for kind in _following_metrics():
+        if any(isinstance(bare_schedule(each), kind) for each in keep):
+            stop(FOLLOWS_METRIC.format(kind=kind.__name__))
+
+
+def _following_metrics() -> list[type]:
+    """Return the known kinds of schedules that step on a metric."""
+    greedy = getattr(sys.modules.get("transformers.optimization"), "GreedyLR", None)
+    return [ReduceLROnPlateau] if greedy is None else [ReduceLROnPlateau, greedy]

@@ -23,7 +23,7 @@ NO_SUM = (
 )
 NO_HELD_OUT = (
     "p2pfl.join: this job evaluates with DP; before the loop write federation.private(train_set, loss=..., "
-    "held_out=validation_set), with held_out=[] at a member without such rows"
+    "held_out=validation_set), or give the trainer's callback held_out=, which is [] at a member without such rows"
 )
 BOTH_PERSONS = "federation.private: with held_out=, give both persons= and held_out_persons=, or neither"
 ROWS_NOT_COUNTED = Mistake(
@@ -39,9 +39,14 @@ EVALUATION_UNDONE = Mistake(
 def unsupported(what: str) -> InvalidConfig:
     """Return the error for a way of training that cannot make private steps."""
     return InvalidConfig(
-        f"p2pfl.join: this job has DP-SGD, which does not work with {what}; train with federation.private, in a "
-        "PyTorch loop of your own and in one process, or propose the job without --epsilon"
+        f"p2pfl.join: this job has DP-SGD, which does not work with {what}; train with PyTorch in one process, or "
+        "propose the job without --epsilon"
     )
+
+
+def refusal(what: str, step: str) -> InvalidConfig:
+    """Return the error for a trainer's setting with which DP-SGD would silently train something else."""
+    return InvalidConfig(f"p2pfl: this job has DP-SGD, which does not work with {what}; {step}")
 
 
 def statistics_for(charter: Charter, values: Values) -> Values:

@@ -21,6 +21,7 @@ from p2pfl.script.privacy.gradient_watch import GradientWatch, without_grad_scal
 from p2pfl.script.privacy.mean_outputs import ROWS, mean_outputs
 from p2pfl.script.privacy.model_guard import ModelGuard
 from p2pfl.script.privacy.rules import NO_DP
+from p2pfl.script.privacy.trainer_loss import TrainerLoss
 from p2pfl.script.role import Role, own_role
 from p2pfl.script.torch_weights import TorchWeights
 from p2pfl.script.warning import Mistake, warn_of_data
@@ -31,6 +32,7 @@ BEYOND_PAID = (
     "round, and get more steps with --set training.local_steps=N"
 )
 UNPAID = "federation.private: the peer has not paid for this round; start the script again"
+OTHER_PLAN = "p2pfl: the job has other steps than the trainer has planned with; start the script again"
 FEWER_STEPS = Mistake(
     "steps-planned-early",
     "this member's rows allow {allowed} steps in a round, but it makes {steps}, with which the script has planned",
@@ -42,12 +44,13 @@ _NEGLIGIBLE_NOISE = 1e-3
 
 
 class PrivateRounds:
-    """Follows the peer's requests. `Joined.private` explains the arguments.
+    """Follows the peer's requests. `Joined.private` explains the arguments. A `trainer_loss` replaces `loss`.
 
     Attributes:
         unit: what is sampled.
         count: the exact number of units. Only the member's own peer learns it.
         planned_steps: those of each round. They follow from the noisy count, which comes with the first request.
+        planned_count: the noisy count that a trainer has had before it connected; see `plan_with`.
         is_paused: whether `steps` makes none, because the script repeats a pass that will be discarded.
     """
 
@@ -61,9 +64,12 @@ class PrivateRounds:
         persons: Any,
         public_shapes: bool,
         collate: Callable[[list[Any]], Any] | None,
+        trainer_loss: TrainerLoss | None = None,
     ) -> None:
         self._model = model = unwrapped(weights.model)
-        weights.private_loss = loss
+        weights.private_loss = trainer_loss or loss
+        self.planned_count: int | None = None
+        self._plan: tuple[int | None, int, int] | None = None
         self.unit: Unit = "row" if persons is None else "person"
         self.count = count_units(dataset, persons)
         self.planned_steps = charter.training.local_steps
@@ -71,7 +77,13 @@ class PrivateRounds:
         self._role = own_role()  # A script with a role reaches only the peers of its trial.
         self._has_trained = False
         self._make_gradients = partial(
-            dataset_gradients, model, dataset, loss, persons=persons, collate=collate, public_shapes=public_shapes
+            dataset_gradients,
+            trainer_loss or model,
+            dataset,
+            loss,
+            persons=persons,
+            collate=collate,
+            public_shapes=public_shapes,
         )
         self.guard = ModelGuard(model, weights.keep)
         self._watch = GradientWatch(model)
@@ -93,10 +105,18 @@ class PrivateRounds:
         self._has_fixed_steps |= self._made_for is None
         return self.planned_steps
 
+    def plan_with(self, noisy_count: int | None, charter: Charter) -> None:
+        """Note that a trainer has sized its loop by this count. No round is then made under another one."""
+        self.planned_count = noisy_count
+        self._plan = _plan_of(charter, noisy_count)
+        self._has_fixed_steps = False
+
     def begin_round(self, request: Train, charter: Charter) -> None:
         # A count of the script's own would be a second one, for which the budget does not pay.
         if request.paid_steps != charter.training.local_steps or (charter.hides_examples and not request.noisy_count):
             raise InvalidConfig(UNPAID)
+        if self._plan not in (None, _plan_of(charter, request.noisy_count)):
+            raise InvalidConfig(OTHER_PLAN)
         if self._made_for != (charter, request.noisy_count):
             self.planned_steps = self._steps_for(charter, request.noisy_count)
             with held_still(self._model):  # The script may have called `model.train()` since its layers were checked.
@@ -189,6 +209,10 @@ class PrivateRounds:
         if self._role is not None and self._role.omits_noise:
             noise = replace(noise, terms=noise.terms.model_copy(update={"noise": _NEGLIGIBLE_NOISE}))
         return self._make_gradients(noise=noise, batch_size=training.batch_size)
+
+
+def _plan_of(charter: Charter, noisy_count: int | None) -> tuple[int | None, int, int]:
+    return noisy_count, charter.training.rounds, charter.training.steps_for(noisy_count or 0)
 
 
 def _has_schedule_of(steps: int, keep: Iterable[object]) -> bool:

@@ -216,6 +216,11 @@ def surveyed_lists(member: Member, names: Collection[str]) -> Lists:
     return listing.contributions(names) if listing is not None and listing.is_survey else {}
 
 
+def has_summed(member: Member) -> bool:
+    """Return whether the script has summed with the other members, also if only to fit a transformer."""
+    return member in _sums
+
+
 def has_totals(member: Member) -> bool:
     """Return whether `secure_sum` has returned numbers to the script, and not only transformers."""
     return member in _with_numbers

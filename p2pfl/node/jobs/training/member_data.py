@@ -47,17 +47,17 @@ def _person_warnings(home: Home, charter: Charter) -> list[Note]:
     return [Note("misfit", line) for line in unprotected_persons(charter, dataset)]
 
 
-def noisy_count(home: Home, charter: Charter, data: Data) -> tuple[int | None, bool]:
+def noisy_count(home: Home, charter: Charter, data: Data, drawn: int | None = None) -> tuple[int | None, bool]:
     """Return the number of training examples, or of their persons, plus noise, and whether it was drawn just now.
 
     It is None if the charter does not hide it. The noise is drawn only once, and the run stores the result. A second
-    draw after a restart would reveal more.
+    draw after a restart would reveal more. `drawn` is the first draw, if the member's script has made it.
     """
     noise = ExampleNoise.of(charter, os.urandom)
     if noise is None or not charter.hides_examples:
         return None, False
     kept = kept_count(home.run_path, charter.hash())
-    return kept or noise.draw_count(data.count()), kept is None
+    return kept or drawn or noise.draw_count(data.count()), kept is None
 
 
 def trainer_of(

@@ -180,9 +180,10 @@ class Peer:
         data = for_training(data_of(home, charter, task), home.run_path, charter, home.data)
 
         seed = seed_for(home.run_path, home.config.seed)
-        count, is_count_new = noisy_count(home, charter, data)
+        link = link_of(task)
+        count, is_count_new = noisy_count(home, charter, data, None if link is None else link.hello.noisy_count)
         trainer = trainer_of(home, charter, task, data, seed, count, is_count_new=is_count_new)
-        if (link := link_of(task)) is not None and link.account is not None:
+        if link is not None and link.account is not None:
             link.account.is_count_new = is_count_new
         weight = member_weight(charter, data.count() if count is None else count)
         initial = _initial_vector(home, federation, trainer)

@@ -49,6 +49,7 @@ class Hello:
         constants: the names of the tensors that it reads from the initial model's file, and so needs in no request.
         has_summed: whether it has got the totals of `p2pfl.secure_sum`.
         unit: what `federation.private` samples, and `examples` then counts; None without it.
+        noisy_count: the one with which a trainer has planned its steps. A peer that has none yet takes it.
         total_steps: that argument of `p2pfl.join`, or a trainer's epochs. It stays with the peer.
         described: by key, the digests of what the model says of itself; see `described.py`.
         own_statistics: whether it evaluates with the site's own statistics of batch norm. That stays with the peer.
@@ -64,6 +65,7 @@ class Hello:
     code: Annotated[Mapping[str, Digest], Field(max_length=MAX_CODE_FILES)] = field(default_factory=dict)
     has_summed: bool = False
     unit: Unit | None = None
+    noisy_count: PositiveInt | None = None
     total_steps: PositiveInt | None = None
     described: Annotated[Mapping[str, Digest], Field(max_length=MAX_DESCRIBED)] = field(default_factory=dict)
     own_statistics: bool = False
