@@ -10,6 +10,7 @@ each site's cable. Every packet passes a TUN device, from which this process ret
 sites, because not every kernel has netem. The namespaces have no names, and vanish with their processes. Needs root.
 """
 
+import atexit
 import ctypes
 import fcntl
 import heapq
@@ -196,6 +197,7 @@ def main(trial: str, table: str, folder: str, *command: str) -> None:
     homes = homes_like(Path(trial).absolute(), sites, Path(folder).absolute())
     for name in ("p2pfl.trial.preloaded", "p2pfl.script.joined", "p2pfl.script.torch_weights", "torch._dynamo"):
         import_module(name)
+    atexit.unregister(os._exit)  # That is for a trial's fork server.
     tun = become_router()
     router = start(lambda: delay_packets(tun, [site.latency or 0.0 for site in sites]))
     members = [start_peer(number, site, home) for number, (site, home) in enumerate(zip(sites, homes, strict=True))]

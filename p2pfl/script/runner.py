@@ -16,6 +16,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.imports import without_collection
@@ -26,6 +27,9 @@ from p2pfl.script.member_seed import seed_script
 from p2pfl.script.role import ALONE, CODE, FOLDER, JOB, Role, own_role
 from p2pfl.script.trial.import_watch import ImportWatch
 from p2pfl.script.workers import watch_workers
+
+if TYPE_CHECKING:
+    from p2pfl.script.trial.exiting import ForkExit
 
 Script = Path | str
 """A file, the name of a module, or `JOB_SCRIPT`."""
@@ -64,16 +68,20 @@ def _main() -> None:
     role = own_role()
     sys.excepthook = partial(_report, role)
     atexit.register(gc.unfreeze)  # A frozen library may hold a file of the script, which only a collection closes.
+    fork_exit = None
     if role is None:
         _prepare_member(folder, file)
     else:
-        _prepare_copy(role, folder, file)
+        fork_exit = _prepare_copy(role, folder, file)
     try:
         _run(script, file)
     except SystemExit as error:
         if error.code:  # Python shows exit handlers every uncaught error but this one.
             sys.last_value = error
-        raise
+        if error.code not in (None, 0):
+            raise
+    if fork_exit is not None:
+        fork_exit.end()
 
 
 def _run(script: str, file: Path | None) -> None:
@@ -105,9 +113,10 @@ def _prepare_member(folder: str, file: Path | None) -> None:
     renew_multiprocessing()
 
 
-def _prepare_copy(role: Role, folder: str, file: Path | None) -> None:
-    """Make this process a trial's copy. In the fork server, this returns once in each fork."""
+def _prepare_copy(role: Role, folder: str, file: Path | None) -> "ForkExit | None":
+    """Make this process a trial's copy, and return its exit if it is a fork. In the server, each fork returns once."""
     from p2pfl.script.mistakes.written_files import report_to_launcher  # noqa: PLC0415 - only trials need it
+    from p2pfl.script.trial.exiting import ForkExit  # noqa: PLC0415
     from p2pfl.script.trial.fork_server import ForkServer  # noqa: PLC0415 - imports numpy
     from p2pfl.script.trial.imported import note_at_exit  # noqa: PLC0415
     from p2pfl.script.trial.seeding import seed_generators, seeding_torch  # noqa: PLC0415
@@ -116,6 +125,7 @@ def _prepare_copy(role: Role, folder: str, file: Path | None) -> None:
     seed_generators(role.seed)
     sys.meta_path.insert(0, seeding_torch(role.seed, hides_draws=role.is_private))
     sys.path.insert(0, folder)
+    started_as = os.getpid()
     if descriptor := os.environ.pop(FORK_SERVER, None):
         server = ForkServer(int(descriptor), role)
         import_leading(file)
@@ -126,6 +136,7 @@ def _prepare_copy(role: Role, folder: str, file: Path | None) -> None:
     threading.Thread(target=_end_with, args=(role.launcher,), daemon=True).start()
     report_to_launcher(role)
     note_at_exit(role)
+    return None if os.getpid() == started_as else ForkExit()
 
 
 def _verify_exists(module: str) -> None:

@@ -204,31 +204,70 @@ def test_a_fork_ends_like_a_fresh_process(copies):
     assert copies.run("os.kill(os.getpid(), 15)")["code"] == -signal.SIGTERM
 
 
-FINALIZED = """
-import timm
+HELD_BY_LIBRARY = """
+import gc, io, timm, weakref
+
+def save(*_, mkdir=os.mkdir):
+    mkdir("saved")
 
 class Logger:
-    def __del__(self, mkdir=os.mkdir, name=sys.argv[1]):
-        mkdir(name)
+    __del__ = save
 
-def history(mkdir=os.mkdir, name=sys.argv[1]):
+def history():
     try:
         yield
     finally:
-        mkdir(name + "-history")
+        save()
 
-timm.cycle = [vars(timm), Logger(), history()]
-next(timm.cycle[-1])
+def started(generator):
+    next(generator)
+    return generator
+
+def watched():
+    thing = type("Thing", (), {})()
+    return [weakref.ref(thing, save), thing]
+
+def unflushed(file):
+    file.write("whole")
+    return file
+
+timm.cycle = [vars(timm), eval(sys.argv[1])]
 show()
 """
 
 
-def test_the_scripts_objects_are_finalized_at_exit(copies):
-    copies.write(FINALIZED)
-    for name in ("first", "fork"):
-        copies.run(name)
-        assert Path(name).exists()
-        assert Path(f"{name}-history").exists()
+@pytest.mark.parametrize("held", ["Logger()", "started(history())", "[Logger(), gc.freeze()]"])
+def test_the_scripts_objects_are_finalized_at_exit(copies, held):
+    copies.write(HELD_BY_LIBRARY)
+    for _ in ("first", "fork"):
+        assert copies.run(held)["code"] == 0
+        Path("saved").rmdir()
+
+
+def test_a_pipe_that_is_still_open_gets_its_content(copies):
+    copies.write(HELD_BY_LIBRARY)
+    os.mkfifo("pipe")
+    with Path("pipe").open("r+b", buffering=0) as pipe:
+        os.set_blocking(pipe.fileno(), False)
+        copies.run("unflushed(open('pipe', 'w'))")
+        assert pipe.read(9) == b"whole"
+
+
+@pytest.mark.parametrize(
+    ("held", "is_freed"),
+    [
+        ("[history(), io.BytesIO(), open(__file__), open('closed', 'w').close()]", False),
+        ("type('Meta', (type,), {'__hash__': None})('Unit', (), {})()", False),
+        ("os.open('of-a-native-library', os.O_WRONLY | os.O_CREAT)", True),
+        ("watched()", True),
+        ("setattr(sys, 'stderr', io.StringIO())", True),
+    ],
+)
+def test_a_fork_frees_the_libraries_only_if_the_script_could_lose_something(copies, held, is_freed):
+    library = "cycle_of_its_own = type('Own', (), {'__del__': lambda _, mkdir=os.mkdir: mkdir('freed')})()"
+    copies.write(HELD_BY_LIBRARY, library, leading="import timm")
+    assert copies.run(held) == {"is_fork": True, "mode": None, "code": 0}
+    assert Path("freed").exists() == is_freed
 
 
 @pytest.mark.parametrize(
@@ -375,9 +414,9 @@ def test_a_member_with_triton_exits_without_a_list_of_leaks(copies):
 
 
 def test_a_members_objects_are_finalized_at_exit(copies):
-    copies.write(FINALIZED, leading="import timm")
-    run_as_member("finalized")
-    assert Path("finalized").exists()
+    copies.write(HELD_BY_LIBRARY, leading="import timm")
+    run_as_member("Logger()")
+    assert Path("saved").exists()
 
 
 UNCLOSED = """
