@@ -99,20 +99,15 @@ def script(options: argparse.Namespace) -> None:
 
 def trial(options: argparse.Namespace) -> None:
     """Run a trial without its baselines."""
-    from p2pfl.trial.copies import Copy  # noqa: PLC0415 - the other parts must not pay for these imports
-    from p2pfl.trial.run import Trial  # noqa: PLC0415
+    from p2pfl.trial.run import Trial  # noqa: PLC0415 - the other parts must not pay for these imports
     from p2pfl.trial.settings import TrialSettings  # noqa: PLC0415
 
-    class FederatedPart(Trial):
-        def _run_baselines(self, centralized: Copy) -> list[str]:
-            centralized.stop()
-            self._copies.remove(centralized)
-            return []
-
     arguments = ["--part", "script", "--seconds", str(options.seconds)]
-    settings = TrialSettings(Path(__file__), {"training": {"rounds": options.rounds}}, arguments, options.peers)
+    settings = TrialSettings(
+        Path(__file__), {"training": {"rounds": options.rounds}}, arguments, options.peers, has_baselines=False
+    )
     with tempfile.TemporaryDirectory() as folder:
-        print(*FederatedPart(Path(folder), settings, print, debug=False).run().notes, sep="\n")
+        print(*Trial(Path(folder), settings, print, debug=False).run().notes, sep="\n")
     vars(forkserver)["_forkserver"]._stop()  # The peers' time counts only when their parent has been waited for.
 
 

@@ -36,7 +36,7 @@ from p2pfl.node.disk.store import is_held
 
 SITES = FIRST, SECOND, THIRD = tuple(BANKS)
 HELP, PLAIN = "--help", "three plain scripts"
-TRAININGS = ("one plain script", "trial", "real job", "survey")
+TRAININGS = ("one plain script", "trial", "trial without baselines", "real job", "survey")
 TARGETS = {"trial": 1.5, "real job": 1.3, "founding": 40, "propose": 6, "approve": 6, "export": 6, "charter show": 3}
 README = (Path(__file__).resolve().parents[1] / "README.md").read_text()
 DIGITS = """
@@ -69,7 +69,7 @@ import pathlib, tempfile
 fit = lambda transformer, rows, persons=None: transformer.fit(rows)
 union = lambda values: sorted(set(values))
 class join:
-    def __init__(self, model, keep, evaluate, total_steps):
+    def __init__(self, model, evaluate, total_steps, keep=()):
         self.step, self.steps = lambda: evaluate(model), total_steps
         self.output = pathlib.Path(tempfile.mkdtemp(dir="plain"))
     def __iter__(self):
@@ -196,7 +196,8 @@ class Members:
         plain = [[sys.executable, "plain/train.py", f"{site}.csv"] for site in SITES]
         self.step("one plain script", plain[0])
         self.step(PLAIN, *plain)
-        self.step("trial", cli(f"run train.py --sites {','.join(SITES)} --run {trial} -- {{site}}.csv"))
+        for step, options in (("trial", trial), ("trial without baselines", f"{trial}-short --no-baselines")):
+            self.step(step, cli(f"run train.py --sites {','.join(SITES)} --run {options} -- {{site}}.csv"))
 
     def train(self, trial: str) -> None:
         self.step(HELP, cli(HELP))

@@ -59,6 +59,7 @@ _OF_TRIALS = (
     "alpha",
     "weighted",
     "share_metrics",
+    "no_baselines",
     "epsilon",
     "seed",
     "changes",
@@ -129,6 +130,9 @@ def run(
     weighted: Annotated[bool, typer.Option("--weighted", help="Weight peers by their numbers of examples.")] = False,
     share_metrics: Annotated[
         bool, typer.Option("--share-metrics", help="Compute the metrics of evaluate= over all peers' examples.")
+    ] = False,
+    no_baselines: Annotated[
+        bool, typer.Option("--no-baselines", help="Train only the federation. Such a trial can be proposed, too.")
     ] = False,
     epsilon: Annotated[
         str | None,
@@ -242,6 +246,7 @@ def run(
         budget,
         parameters=variants[0],
         further_values={} if inputs is None else lists_for_trial(inputs),
+        has_baselines=not no_baselines,
     )
     if rounds is None and "rounds" not in changed.get("training", {}):
         settings = replace(settings, has_default_rounds=True)

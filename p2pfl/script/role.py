@@ -28,8 +28,9 @@ EVENTS_FILE = "events.jsonl"
 POLL_SECONDS = 0.01
 
 Mode = Literal["local-only", "federated", "centralized"]
-Gate = Literal["sum", "join", "train", "leave"]
-"""Where a copy waits for its turn: in `secure_sum`, in `join`, after its first evaluation, and after its last round."""
+Gate = Literal["sum", "join", "named", "train", "leave"]
+"""Where a copy waits for its turn: in `secure_sum`, at both ends of `join`, after its first evaluation, and after its
+last round."""
 
 
 @dataclass(frozen=True)

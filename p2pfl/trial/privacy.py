@@ -27,8 +27,9 @@ def privacy_notes(charter: Charter, result: Comparison, federated: Sequence[Reco
         return []
     steps = sorted({count for record in federated for count in record.drawn_steps if count} or {budget.steps})
     fewest = f"{steps[0]} to " if len(steps) > 1 else ""
+    baselines = ", also in local-only and centralized" if "local-only" in result.curves else ""
     terms = [
-        f"DP-SGD at epsilon {budget.epsilon:g} and delta {budget.delta:g}, also in local-only and centralized.",
+        f"DP-SGD at epsilon {budget.epsilon:g} and delta {budget.delta:g}{baselines}.",
         f"A round has {fewest}{counted(steps[-1], 'step')}. Each samples {budget.rate:.1%} of a member's data, "
         f"or about {charter.training.batch_size} rows if that is less.",
     ]

@@ -135,10 +135,10 @@ def kept_metrics(records: Sequence[Record]) -> dict[str, float]:
     return mean_of([record.curve[record.best_round or max(record.curve)] for record in records])
 
 
-def site_rows(local: Record, run: Path, training: TrainingTerms) -> Comparison:
-    """Return a site's baseline, beside the metrics in its peer's run folder."""
+def site_rows(local: Record | None, run: Path, training: TrainingTerms) -> Comparison:
+    """Return a site's baseline, if it has one, beside the metrics in its peer's run folder."""
     federated = own_metrics_in(run, training) or Comparison({"federated": {training.rounds: {}}})
-    return local_only(local.curve, local.best_round).beside(federated)
+    return federated if local is None else local_only(local.curve, local.best_round).beside(federated)
 
 
 def length_notes(lengths: Mapping[str, str], *, by_site: bool) -> list[str]:

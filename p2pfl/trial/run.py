@@ -97,6 +97,7 @@ if TYPE_CHECKING:
     from p2pfl.trial.local_federation import LocalFederation
 
 POLL_SECONDS = 0.025
+JOINING_FOLDER = "joining"
 MODES: tuple[Mode, ...] = ("local-only", "federated", "centralized")
 BASELINES: tuple[Mode, ...] = ("local-only", "centralized")
 
@@ -153,12 +154,19 @@ class Trial:
             self._choose_rounds(first.record.total_steps)
             federation = self._look_at_script(first)
             self._tell_costs()
-            warnings = self._run_sites_alone() if self._settings.sites else self._run_baselines(first)
+            warnings = []
+            if not self._settings.has_baselines:
+                self._give_up_baselines(first)
+            elif self._settings.sites:
+                warnings = self._run_sites_alone(first)
+            else:
+                warnings = self._run_baselines(first)
             if line := self._settings.advice_on_rounds(read_note(self._folder, Length), first.record.round_steps):
                 self._tell(line)
             baselines = [first.record, *self._records("local-only")]
             unchanged = sorted(set.intersection(*(record.unchanged for record in baselines)))
-            constant = self._nameable(unchanged)
+            # One round does not show that a buffer is constant.
+            constant = None if unchanged and not self._settings.has_baselines else self._nameable(unchanged)
             if has_moments := all(record.has_moments for record in baselines):
                 self._settings = self._settings.for_adam()
             is_suited = self._settings.training.share_moments or _is_sgd(baselines)
@@ -167,7 +175,7 @@ class Trial:
                 federation = self._found_federation(baselines, constant)
             self._write_job(baselines, constant)
             self._store_constants_once()
-            has_cost = self._is_private and any(first.record.curve.values())
+            has_cost = self._is_private and self._settings.has_baselines and any(first.record.curve.values())
             without_dp = self._run_without_dp() if has_cost and self._records("centralized") else None
             without_noise = self._run_without_noise(baselines, constant) if has_cost else []
             self._run_federation(federation)
@@ -235,7 +243,7 @@ class Trial:
         settings = self._settings
         terms = trial_terms(settings, baselines[0])
         if settings.weighted:
-            terms = merged({"averaging": weighting_terms(_most_examples(baselines))}, terms)
+            terms = merged({"averaging": weighting_terms(self._most_examples())}, terms)
         terms = extrapolation.with_named_form(merged(terms, self._default_algorithm), settings.labels, is_script=True)
         return create_peers(
             self._folder,
@@ -247,13 +255,22 @@ class Trial:
             inputs=baselines[0].inputs,
         )
 
+    def _most_examples(self) -> int:
+        counts = [copy.record.examples or 0 for copy in self._started if copy.role.mode != "federated"]
+        if not all(counts):
+            raise InvalidConfig(
+                "--weighted needs the number of examples; call p2pfl.partition before p2pfl.join, or give that "
+                "examples="
+            )
+        return max(counts)
+
     def _write_job(self, baselines: Sequence[Record], constant: list[str] | None) -> None:
         """Write the job's file for `p2pfl propose --like`."""
         job: dict[str, Any] = {"name": Path(self._settings.script).name, "task": "script", "start": START_FILE}
         if constant is not None:
             job["constant"] = constant
         if self._settings.weighted:
-            job["weighted"] = _most_examples(baselines)
+            job["weighted"] = self._most_examples()
         if _is_sgd(baselines):
             job["trains_with_sgd"] = True
         job["extrapolates"] = True
@@ -371,22 +388,66 @@ class Trial:
             self._copies.remove(centralized)
             self._tell("skipping the baselines, which need p2pfl.partition and evaluate=")
             return reasons
-        self._run_local_only(range(self._settings.peers))
+        self._run_local_only(record, range(self._settings.peers))
         return doubts(record, self._records("local-only"), is_private=self._is_private)
 
-    def _run_sites_alone(self) -> list[str]:
+    def _give_up_baselines(self, first: Copy) -> None:
+        """End the copies that describe the job. The first one's first round shows the optimizer."""
+        if self._settings.weighted:
+            for index in range(len(self._copies), len(self._settings.sites)):
+                self._start("local-only", index)
+        self._wait_until(lambda: first.has_ended or first.record.rounds > 0)
+        for copy in self._copies:
+            copy.stop()
+            copy.role.open("join")  # The search for shared files takes this as the end of its start.
+        self._copies.clear()
+
+    def _run_sites_alone(self, first: Copy) -> list[str]:
         """Run each site's baseline. Even without metrics, that shows its number of examples and constant buffers."""
-        self._run_local_only(range(1, self._settings.peers))
+        self._run_local_only(first.record, range(1, self._settings.peers))
         local = dict(zip(self._settings.sites, self._records("local-only"), strict=True))
         return site_doubts(local, self._settings.training.monitor)
 
-    def _run_local_only(self, indices: range) -> None:
-        at_once = min(self._cores, self._settings.peers)
-        waiting = {copy.role.index: copy for copy in self._copies if not copy.role.is_open("join")}
+    def _run_local_only(self, first: Record, indices: range) -> None:
+        """Let these baselines join, and then train, as many at once as there are cores."""
+        started = {copy.role.index: copy for copy in self._copies if not copy.role.is_open("join")}
+        waiting = []
         for index in indices:
+            waiting.append(started.get(index) or self._start("local-only", index))
+            waiting[-1].role.open("join")
+        self._wait_until(lambda: first.names is not None and all("named" in each.record.gates for each in waiting))
+        if any(copy.record.names != first.names for copy in waiting):
+            self._try_joining(first)
+        at_once = min(self._cores, self._settings.peers)
+        while waiting:
             self._wait_until(lambda: len(self._running()) - len(waiting) < at_once)
-            (waiting.pop(index, None) or self._start("local-only", index)).role.open("join")
+            waiting.pop(0).role.open("named")
         self._wait_until(lambda: not self._running())
+
+    def _try_joining(self, first: Record) -> None:
+        """Let a federation only join, so that a stop for other names or transformers need not wait for the baselines.
+
+        These cannot decide that, since a site's baseline has its own lists and totals.
+        """
+        other = self._beside(JOINING_FOLDER, first, tell=lambda _: None)
+        (other._folder / JOB_FILE).touch()  # for the hints
+        # The baselines may have left too little memory. A script's own error comes again in the real federation.
+        with other._cleanup, suppress(ScriptFailed):
+            copies = other._join_federation(other._found_federation([first], constant=[]))
+            other._wait_until(lambda: all(copy.record.names is not None for copy in copies))
+        shutil.rmtree(other._folder)
+
+    def _beside(self, name: str, first: Record, tell: Callable[[str], None]) -> Trial:
+        """Return a trial for a further federation, in a subfolder."""
+        folder = self._folder / name
+        folder.mkdir()
+        link(self._folder / START_FILE, folder / START_FILE)
+        if first.inputs is not None:
+            link(self._folder / INPUTS_FILE, folder / INPUTS_FILE)
+        other = Trial(folder, self._settings, tell, debug=self._debug)
+        other._starter = self._starter
+        other._began = self._began
+        return other
 
     def _run_without_dp(self) -> Record:
         """Run the centralized baseline with neither clipping nor noise, and return its record."""
@@ -400,14 +461,9 @@ class Trial:
 
     def _run_without_noise(self, baselines: Sequence[Record], constant: list[str] | None) -> list[Record]:
         """Run a federation whose scripts add no noise, and return their records."""
-        folder = self._folder / WITHOUT_NOISE_FOLDER
-        folder.mkdir()
-        link(self._folder / START_FILE, folder / START_FILE)
-        if baselines[0].inputs is not None:
-            link(self._folder / INPUTS_FILE, folder / INPUTS_FILE)
-        other = Trial(folder, self._settings, self._tell, debug=self._debug)
+        other = self._beside(WITHOUT_NOISE_FOLDER, baselines[0], self._tell)
+        folder = other._folder
         other._omits_noise = True
-        other._starter = self._starter
         other._started = self._started
         with other._cleanup:
             other._run_federation(other._found_federation(baselines, constant))
@@ -432,6 +488,13 @@ class Trial:
             self._tell("Adam's step sizes are aligned between members, unless you --set training.share_moments=false")
         elif charter.training.share_moments:
             self._tell(f"training.share_moments has no effect {charter.obstacle_to_moments}")
+        self._join_federation(federation)
+        self._wait_until(lambda: not self._running())
+        self._poll_peers()  # for their last events
+        self._write_hints()
+
+    def _join_federation(self, federation: "LocalFederation") -> list[Copy]:
+        """Start the peers and their copies, and let these join."""
         launcher = launcher_of(federation, debug=self._debug)
         copies = [self._start("federated", index) for index in range(self._settings.peers)]
         self._launcher = launcher
@@ -446,9 +509,7 @@ class Trial:
         self._write_hints()
         for copy in copies[1:]:
             copy.role.open("join")
-        self._wait_until(lambda: not self._running())
-        self._poll_peers()  # for their last events
-        self._write_hints()
+        return copies
 
     def _write_hints(self) -> None:
         """Give the job's file the hints that are known so far. The federated copies read them there, too."""
@@ -602,6 +663,7 @@ class Trial:
         curves: dict[str, Curve] = {mode: mean_curve(self._records(mode)) for mode in MODES if self._records(mode)}
         curves["federated"] = federated_curve(records, self._rounds)
 
+        alone = {copy.role.site: copy.record for copy in self._copies if copy.role.mode == "local-only"}
         gossip = self._gossip(charter) if charter.averaging.is_graph else None
         lengths = {name: copy.record.round_length for name, copy in zip(runs, federated, strict=True)}
         notes = {
@@ -636,10 +698,7 @@ class Trial:
             ),
             fault=first_fault(dict(zip(runs, records, strict=True))),
             mistakes=list(dict.fromkeys(mistake for record in records for mistake in mistakes_of(record))),
-            sites={
-                site: site_rows(self._records("local-only")[index], runs[site], charter.training)
-                for index, site in enumerate(self._settings.sites)
-            },
+            sites={site: site_rows(alone.get(site), runs[site], charter.training) for site in self._settings.sites},
         )
 
     def _warnings_of_other_rows(self) -> list[str]:
@@ -725,12 +784,3 @@ def _preload() -> None:
 
 def _is_sgd(baselines: Sequence[Record]) -> bool:
     return all(record.trains_with_sgd for record in baselines)
-
-
-def _most_examples(baselines: Sequence[Record]) -> int:
-    counts = [record.examples or 0 for record in baselines]
-    if not all(counts):
-        raise InvalidConfig(
-            "--weighted needs the number of examples; call p2pfl.partition before p2pfl.join, or give that examples="
-        )
-    return max(counts)

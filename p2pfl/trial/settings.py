@@ -54,6 +54,7 @@ class TrialSettings:
     parameters: Parameters = field(default_factory=dict)
     further_values: Lists = field(default_factory=dict, repr=False)
     """A survey's result, which the trial adds to its own lists."""
+    has_baselines: bool = True
 
     def __post_init__(self) -> None:
         for key, value in self.terms.items():

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -222,3 +223,46 @@ def test_sites_on_a_ring_pool_their_statistics():
     output_of(start(*options, "--", "{site}"))
     assert "add --share-metrics" in Path("trial/comparison.json").read_text()
     assert [Path(f"trial/{row}-s/output/count").read_text() for row in ("local-only", "federated")] == ["3", "11"]
+
+
+OF_SITES = """
+import sys
+from pathlib import Path
+import numpy as np
+from sklearn.preprocessing import StandardScaler
+import p2pfl
+
+mean = {"north": 1.0, "south": 4.0, "east": 10.0}[sys.argv[1]]
+if "scaler" in sys.argv:
+    scaler = StandardScaler().fit(np.arange(30.0).reshape(10, 3) * mean)
+model = {"w": np.zeros((3, 1), np.float32)}
+evaluate = lambda model: {"mae": abs(model["w"].mean() - 7)}
+with p2pfl.join(model=model, examples=int(mean), evaluate=evaluate) as federation:
+    for round in federation:
+        (federation.output / f"round-{round}").touch()
+        model["w"] += (mean - model["w"]) / 2
+"""
+SITES = ("--sites", "north,south,east", "--rounds", "3", "--run", "trial")
+
+
+def test_a_trial_without_baselines_trains_the_same_federation_and_writes_the_same_job():
+    Path("train.py").write_text(OF_SITES)
+    output_of(start(*SITES[:-1], "whole", "--weighted", "--", "{site}"))
+    output = output_of(start(*SITES, "--no-baselines", "--weighted", "--", "{site}"))
+    assert "p2pfl propose FOLDER --like trial" in output
+    assert not any(Path("trial").glob("local-only-[se]*/output/round-*"))
+    assert list(json.loads(Path("trial/comparison.json").read_text())["sites"]["east"]) == ["federated"]
+    short, whole = (load_file(f"{name}/model.safetensors")["w"] for name in ("trial", "whole"))
+    assert short == pytest.approx(whole)
+    job, whole_job = (tomllib.loads(Path(name, "job.toml").read_text()) for name in ("trial", "whole"))
+    del whole_job["hints"]
+    assert job == whole_job
+
+
+def test_a_stop_for_a_sites_own_scaler_comes_before_its_baseline_trains():
+    Path("train.py").write_text(OF_SITES)
+    assert "--allow local-inputs" in output_of(start(*SITES, "--", "{site}", "scaler"), code=2)
+    assert not any(Path().glob("trial*/local-only-[se]*/output/round-*"))
+    output_of(start(*SITES, "--allow", "local-inputs", "--", "{site}", "scaler"))
+    assert Path("trial/local-only-east/output/round-2").exists()
+    assert not Path("trial/joining").exists()

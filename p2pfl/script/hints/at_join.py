@@ -98,7 +98,7 @@ def _compare_names(
     """Return the variables that members compare. A trial's copy also reports its digests."""
     role = own_role()
     digests = hints_for(charter).names or {}
-    if charter.privacy is not None or _is_baseline() or (role is None and not digests):
+    if charter.privacy is not None or (role is None and not digests):
         _report({})
         return ()
     found = names_in(held, sizes, pooled, wanted=digests)
@@ -108,7 +108,7 @@ def _compare_names(
         return digests
     # Without sites, all copies have loaded the same rows, so that equal transformers show nothing.
     fitted = {name: digest_of(own) for name, own in transformers.items() if role.site}
-    if role.index == 0:
+    if role.index == 0 or _is_baseline():
         digests = dict(islice((fitted | digests_for_job(found)).items(), MAX_VARIABLES))
     else:  # What differs from the first's, or is a transformer that this site lacks, stays out of the job.
         lacking = {name: "" for name in digests if name.startswith(HINT_PREFIX)}
@@ -118,9 +118,11 @@ def _compare_names(
 
 
 def _report(digests: Mapping[str, str]) -> None:
-    """Tell a trial the digests. It waits for those of its first federated copy, even if there are none."""
+    """Tell a trial the digests, even if there are none. It compares those of its baselines before they train."""
     if (role := own_role()) is not None:
         role.tell("named", digests=digests)
+        if role.mode == "local-only" and not role.is_first:
+            role.wait_at("named")
 
 
 def _is_baseline() -> bool:
