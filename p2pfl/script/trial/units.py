@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.gain import gain_of, modes_of
+from p2pfl.core.gain import gain_of
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.script.model.weights import Weights
 
