@@ -166,7 +166,9 @@ def round_seconds(rounds: int, steps: int) -> tuple[list[float], list[float]]:
         model.train()
         return {}
 
-    evaluation: Any = SimpleNamespace(evaluate=lambda *_: Evaluated({}), measure=measure, counted={})
+    evaluation: Any = SimpleNamespace(
+        evaluate=lambda *_: Evaluated({}), measure=measure, counted={}, modes_of=lambda _: {}
+    )
     with tempfile.TemporaryDirectory() as folder:
         peer: Any = SimpleNamespace(home=lambda: SimpleNamespace(run_path=Path(folder)))
         link: Any = PeerLink(peer)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pfl.core.terms import Deadlines
 from p2pfl.core.text import counted
+from p2pfl.node.jobs.training.check_scope import scope_of
 from p2pfl.node.jobs.training.participation import CLIPPING_TEXTS, Count, counts_text, participation_in, remark_on_model
 from p2pfl.node.jobs.training.round_log import Facts, read_log
 from p2pfl.trial.results import each_once
@@ -63,6 +64,7 @@ def attendance_in(runs: Mapping[str, Path], seconds: Mapping[str, float], deadli
             f"averages lack the updates of {counts_text(missing)}; {_advice(seconds, deadlines)}"
         )
     attendance.notes += each_once(notes)
+    attendance.notes += each_once({name: [scope_of(run).line] for name, run in runs.items()})
     attendance.warnings += each_once(warnings)
     return attendance
 

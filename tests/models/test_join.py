@@ -156,7 +156,8 @@ def test_a_script_that_dies_is_followed_by_one_with_its_round_its_model_and_its_
     for last in (1, 2):
         model = network(outputs=7)  # a personal head of another size
         optimizer = torch.optim.Adam(model[4].parameters())
-        with p2pfl.join(folder, model, keep=[optimizer], evaluate=lambda m: {"mode": m.training}) as federation:
+        options = {"evaluate": lambda m: {"mode": m.training}, "better": {"mode": "min"}}
+        with p2pfl.join(folder, model, keep=[optimizer], **options) as federation:
             for number in federation:
                 steps = [int(state["step"]) for state in optimizer.state.values()]
                 seen.append((number, steps, model[4].bias.tolist()))
@@ -287,7 +288,7 @@ def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_pat
             [started(stack, tmp_path, LOOPS / "with_lightning.py", index) for index in (1, 2)],
             process_state(),
         )
-        with p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}, compare_code=False) as federation:
+        with p2pfl.join(folders[0], model, evaluate=lambda _: {"loss": 42}, compare_code=False) as federation:
             for _ in federation:
                 assert process_state() == before
                 model.layers[0].bias.data += 1e-3  # Beside an idle member, the other two would get no average.

@@ -214,6 +214,13 @@ def test_no_row_ends_a_training_even_if_warnings_are_errors(peer, capsys, count)
     assert "federation.private: " in told
 
 
+@pytest.mark.parametrize("metrics", [{"lift": 2}, {"loss": math.nan, "examples": 0}])
+def test_the_others_cannot_tell_that_a_result_has_no_check(peer, metrics):
+    with warnings.catch_warnings(action="error"):
+        peer.script(evaluate=lambda _: metrics)
+    assert [each.steps for each in peer.sent] == [STEPS] * ROUNDS
+
+
 def test_it_learns_and_gives_the_hashes_of_same(peer, monkeypatch):
     for seed, module in enumerate(("node.jobs.training.member_data", "script.privacy.steps")):  # count and steps
         monkeypatch.setattr(f"p2pfl.{module}.os", Mock(urandom=np.random.default_rng(seed).bytes))

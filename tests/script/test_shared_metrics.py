@@ -276,7 +276,10 @@ def test_an_auc_of_one_class_warns(tm):
 
 def curve_of(evaluate, in_round=lambda: None):
     model = nn.Linear(1, 1)
-    with Pooling(model, 2, shares=False).as_peer() as peer, p2pfl.join("bank", model, evaluate=evaluate) as federation:
+    with (
+        Pooling(model, 2, shares=False).as_peer() as peer,
+        p2pfl.join("bank", model, evaluate=evaluate, better={"validation": "max"}) as federation,
+    ):
         for _ in federation:
             in_round()
             model.bias.data += 1

@@ -33,6 +33,7 @@ _CAUSES = {
     "few-averages": "most rounds had no average",
     "saves-local": "your script has saved local weights in place of a global model",
     "saves-worse": "your script has saved a far worse model than the result",
+    "unchecked-result": "your held-out data could not check its result",
     "untrained-result": "its result here is the initial model",
     "weight-cut-off": "secure aggregation has cut off a weight",
     "worse-result": "your held-out data finds its result much worse than an earlier model",

@@ -472,7 +472,7 @@ def test_a_rejected_result_fails_a_script_that_was_not_told_of_it(site, running,
         write_stage(run, Stage.ENDED)
         note_figures(run, modes={"dice": "max"}, best={"dice": 0.9}, last={"dice": 0.6}, is_judged=True)
         add_mistake(run, Mistake(allowed, "a problem", "", outcome="allowed"))
-        (job_run.output_of(running) / result_file.RESULT_FILE).touch()  # from a run before the verdict
+        (job_run.output_of(running) / result_file.RESULT_FILE).touch()  # from a run before the check
         return 0
 
     site.notices()
@@ -481,6 +481,7 @@ def test_a_rejected_result_fails_a_script_that_was_not_told_of_it(site, running,
     notice = site.notices()["script_ended"]
     assert (notice.exit_code, "much worse" in notice.subject) == (code, bool(code))
     assert Path(notice.output, result_file.RESULT_FILE).exists() == (code == 0)
+    assert (notice.checked_by, notice.left_out) == (("dice",), ())
 
 
 def test_no_hook_deploys_an_untrained_result_even_if_a_launcher_hides_the_code(site, running, p2pfl):

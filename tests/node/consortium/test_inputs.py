@@ -157,7 +157,8 @@ if "crash" in sys.argv:
     os._exit(9)
 labels = p2pfl.fit(LabelEncoder(), frame["smokes"])
 model = {"w": np.zeros(inputs.transform(frame).shape[1], np.float32)}
-with p2pfl.join(model=model, evaluate=lambda model: {"size": model["w"].sum(), "examples": len(frame)}) as federation:
+evaluate = lambda model: {"size": model["w"].sum(), "examples": len(frame)}
+with p2pfl.join(model=model, evaluate=evaluate, better={"size": "max"}) as federation:
     for _ in federation:
         model["w"] += 0.01
 (federation.output / f"{path.stem}.pickle").write_bytes(pickle.dumps(inputs))

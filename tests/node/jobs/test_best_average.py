@@ -15,7 +15,7 @@ from p2pfl.cli import app
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, FINISHED_FILE, MODEL_FILE, own_best_file
-from p2pfl.node.disk.script_notes import LateMetrics, write_note
+from p2pfl.node.disk.script_notes import EvaluateTerms, LateMetrics, write_note
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.jobs.training.best_average import WORSE_THAN_ALONE, OwnBest, check_fetched
@@ -161,7 +161,7 @@ def test_months_with_wrong_labels_do_not_cost_a_member_its_best_model(tmp_path, 
 
 
 @pytest.mark.parametrize("has_missed_all", [False, True])
-def test_a_script_that_has_missed_the_end_gives_the_verdict_its_figures_afterwards(tmp_path, has_missed_all):
+def test_a_script_that_has_missed_the_end_gives_the_check_its_figures_afterwards(tmp_path, has_missed_all):
     peer = scripted(tmp_path, rounds=2)
     model = np.array([0.97], np.float32)
     OwnBest(peer).see(1, model, peer.trainer.evaluate(model))
@@ -171,6 +171,22 @@ def test_a_script_that_has_missed_the_end_gives_the_verdict_its_figures_afterwar
     assert fault_of(peer) is None
     write_note(peer.home.run_path, LateMetrics({"accuracy": 0.7, "examples": 300}))
     assert fault_of(peer).kind == "worse-result"
+
+
+def test_a_line_of_jobs_keeps_the_untrained_value_of_a_declared_figure(tmp_path):
+    kinds = []
+    for month, profits in enumerate([(-90, 10, 10), (10, -5, -5), (-5, -60, -60)]):
+        run = tmp_path / str(month)
+        run.mkdir()
+        peer = scripted(run, rounds=2, charter=str(month))
+        peer.trainer.evaluate = lambda model: {"profit": float(model[0]), "examples": 300}
+        write_note(run, EvaluateTerms("script", {"profit": "max"}))
+        if month:
+            note_figures(run, continues=True)
+            carry_best(tmp_path / str(month - 1), run, peer.federation.charter, with_model=True)
+        assert trained(peer, profits) == 10
+        kinds.append(fault_of(peer) and fault_of(peer).kind)
+    assert kinds == [None, None, "worse-result"]
 
 
 def test_a_pretrained_model_stays_the_best_if_training_only_harms_it(tmp_path):

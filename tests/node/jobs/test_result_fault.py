@@ -85,6 +85,7 @@ def test_most_rounds_need_an_average(tmp_path, pump, fault, averaged, kind):
 @pytest.mark.parametrize(("metric", "names_labels"), [("accuracy", True), ("val_r2", False), ("reward", False)])
 def test_a_rejection_names_labels_only_if_the_model_may_have_classes(tmp_path, pump, metric, names_labels):
     note_figures(tmp_path, modes={metric: "max"}, best={metric: 0.9}, last={metric: 0.1}, is_judged=True)
+    note_figures(tmp_path, initial={metric: 0.1})
     assert ("labels" in result_fault(tmp_path, pump.charter).advice) == names_labels
 
 

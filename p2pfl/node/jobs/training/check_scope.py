@@ -3,6 +3,7 @@
 All of it depends on this member's rows, and so never leaves the member.
 """
 
+import json
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ UNCHECKED = "unchecked-result"
 _NO_DIRECTION = Mistake(
     UNCHECKED,
     "evaluate= returns only {names}, and p2pfl does not know which values are better, so a ruined result would pass",
-    'give p2pfl.join or the callback better={{"{name}": "max"}}, or "min" if lower is better',
+    'give p2pfl.join or the callback better={better}, or "min" if lower is better',
 )
 _NO_METRIC = Mistake(
     UNCHECKED,
@@ -30,7 +31,7 @@ _NO_METRIC = Mistake(
 _NO_FIGURE = Mistake(
     UNCHECKED,
     "evaluate= has given no usable figure for the result, so a ruined one would pass",
-    "check that this member has held-out rows of each class, and that evaluate= returns its metrics; then train again",
+    "check that this member has held-out rows of each class and that evaluate= returns its metrics, and train again",
 )
 MAX_SHOWN = 12
 
@@ -119,7 +120,7 @@ def nothing_can_reject(names: Collection[str], numbers: Collection[str] | None =
     listed = _listed(sorted(names))
     if not candidates:
         return _NO_METRIC.format(names=listed)
-    return _NO_DIRECTION.format(names=listed, name=printable(candidates[0]))
+    return _NO_DIRECTION.format(names=listed, better=printable(json.dumps({candidates[0]: "max"}, ensure_ascii=False)))
 
 
 def _is_evaluated(run: Path, figures: OwnFigures) -> bool:
