@@ -63,7 +63,7 @@ NOISE_LIMITS_A_MEMBER = (
 WEAKER_IF_COOPERATING = "The limit is weaker if many other members collude against you."
 UNLESS_COOPERATING = "That holds only while the other members do not collude against you."
 UNLESS_CODE_LIES = "That holds only if the job's own code is honest. Have it read first."
-IF_SCRIPT_FITS = "That holds only if your script treats each row by itself, and trains only with federation.private."
+IF_SCRIPT_FITS = "That holds only if your script treats each row by itself, and trains only with the private steps."
 EXCEPTIONS_OF_TOTALS = (
     "The exceptions: a member is malicious, somebody compares several studies, or one person stands out from all "
     "others."

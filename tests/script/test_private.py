@@ -279,7 +279,7 @@ def test_what_cannot_be_private_is_refused_before_the_peer_starts(peer, monkeypa
         join(new_model())
     with pytest.raises(InvalidConfig, match="other frameworks"):
         join({name: value.numpy() for name, value in new_model().state_dict().items()})
-    with pytest.raises(InvalidConfig, match="a trainer's callback"):
+    with pytest.raises(InvalidConfig, match="before the loop write private ="):
         TrainerRounds(peer.folder, new_model(), planned_steps=6, keep=[], options={})
     with pytest.raises(InvalidConfig, match="public constants"):
         p2pfl.secure_sum({"count": 3}, folder=peer.folder)

@@ -327,6 +327,7 @@ def contrasts_in_trainer(self, model, inputs, **_):
         (lightning, {"methods": {"configure_optimizers": lambda self: torch.optim.LBFGS(self.parameters())}}, "LBFGS"),
         (lightning, {"methods": {"training_step": contrasts}}, "a loss between rows"),
         (lightning, {"methods": {"training_step": sets_rate}}, "changes the optimizer's lr"),
+        (lightning, {"methods": {"setup": lambda self, stage: self.trainer.estimated_stepping_batches}}, "estimated_"),
         (lightning, {"methods": {"backward": lambda *_: None}}, "own backward"),
         (lightning, {"loader": [DataLoader(rows()), DataLoader(rows())]}, "a list as the training loader"),
         (lightning, {"reload_dataloaders_every_n_epochs": 1}, "reload_dataloaders_every_n_epochs"),

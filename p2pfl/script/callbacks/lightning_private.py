@@ -165,6 +165,8 @@ class PrivateFit:
             raise refusal("manual optimization", "let training_step return the loss, with automatic_optimization=True")
         if "dataloader_iter" in inspect.signature(module.training_step).parameters:
             raise refusal("a training_step that takes dataloader_iter", "let it take a batch")
+        if trainer.train_dataloader is not None:  # The module has got a length that shows the number of rows.
+            raise refusal("estimated_stepping_batches before configure_optimizers", "read it only in that method")
         if self._is_overridden("backward"):
             raise refusal("a module's own backward", "remove that method")
         for name in ("fast_dev_run", "overfit_batches", "reload_dataloaders_every_n_epochs"):

@@ -47,7 +47,7 @@ DRAFTED_TERMS = "What the proposer has drafted from its own table, such as range
 
 SCRIPT_CONDITIONS = (
     "That holds if your script reads only this dataset, treats each row by itself, and changes the model only through "
-    "federation.private. Scaling by your own mean, or scheduling by your own validation loss, breaks it."
+    "the private steps. Scaling by your own mean, or scheduling by your own validation loss, breaks it."
 )
 
 _without_noise = partial(Weakness, lacks_noise=True)

@@ -14,7 +14,7 @@ from p2pfl.node.jobs.training.script.messages import Train, Unit
 
 NOT_PRIVATE = (
     "this job has DP-SGD; before the loop write private = federation.private(dataset, loss=...), and in each round "
-    "`for _ in private: optimizer.step()`; that needs a PyTorch loop of your own"
+    "`for _ in private: optimizer.step()`; a trainer needs only p2pfl's callback"
 )
 NO_STEPS = "the round has made no private step, so nothing is sent; in each, write `for _ in private: optimizer.step()`"
 SPENT = (
@@ -34,7 +34,7 @@ def unit_fault(given: Unit | None, required: Unit | None) -> str:
     if required in (None, given):
         return ""
     if required == "person":
-        return "this job protects persons at this member; give federation.private persons=, with one id for each row"
+        return "this job protects persons at this member; give federation.private or the callback persons=, an id for each row"
     return "this job has begun to protect single rows, and cannot change to persons; remove persons="
 
 
