@@ -247,7 +247,7 @@ def predict(
     if output is not None:
         verify_output(output, data)
     handle = chosen_job(run, job or newest_training(run))
-    model = with_warning(open_for_use(run, handle, member, finetuned=finetuned, unfinished=unfinished, best=best))
+    model = open_for_use(run, handle, member, _tell, finetuned=finetuned, unfinished=unfinished, best=best)
     end = None if deadline is None else Deadline.after(deadline)
     with rows_to_score(data, cells) as file:
         predictions = model.predict(file, PredictOptions(keep or (), cutoff, reasons, read or (), _tell, end))

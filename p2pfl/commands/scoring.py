@@ -6,6 +6,7 @@ the same people. One member then scores, and asks the others, its *partners*, fo
 """
 
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,7 +14,7 @@ import typer
 
 from p2pfl.commands.common import MemberFolder, RunFolder, emit, say
 from p2pfl.commands.job_models import ChosenJob, chosen_job
-from p2pfl.commands.results import Best, ChosenMember, Finetuned, Unfinished, with_warning
+from p2pfl.commands.results import Best, ChosenMember, Finetuned, Unfinished
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 
@@ -62,8 +63,11 @@ def score(
     from p2pfl.web.scoring.service import Service
     from p2pfl.web.scoring.token import TOKEN_FILE, token_in
 
-    opened = open_for_use(run, chosen_job(run, job), member, finetuned=finetuned, unfinished=unfinished, best=best)
-    model = row_model_of(with_warning(opened), cutoff)
+    warn = partial(typer.echo, err=True)
+    opened = open_for_use(
+        run, chosen_job(run, job), member, warn, finetuned=finetuned, unfinished=unfinished, best=best
+    )
+    model = row_model_of(opened, cutoff)
     endpoint = server.Endpoint(host, port, certificate, key, plain_http)
     with endpoint.listen() as listener:
         folder = run if run.is_dir() else run.parent

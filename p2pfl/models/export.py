@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.survey import VALUES_FILE, lists_content
 from p2pfl.core.text import counted, printable, quoted
-from p2pfl.models.opening import open_model, script_run, verify_usable, warning_about, was_stopped
+from p2pfl.models.opening import checked_warning, open_model, script_run, verify_usable, was_stopped
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
@@ -101,7 +101,9 @@ def _write_model(
 ) -> list[str]:
     if job is None and not (choice.unfinished or choice.finetuned or choice.best):
         choice = replace(choice, unfinished=was_stopped(run, choice.member))
-    verify_usable(run, job, choice.member, finetuned=choice.finetuned, unfinished=choice.unfinished, best=choice.best)
+    fault = verify_usable(
+        run, job, choice.member, finetuned=choice.finetuned, unfinished=choice.unfinished, best=choice.best
+    )
     is_as_stored = not (choice.finetuned or choice.best or choice.own_statistics)
     is_one_file = path.suffix.lower() not in ("", ".onnx") and not path.is_dir()
     if is_as_stored and is_one_file and (opened := script_run(run, job, unfinished=choice.unfinished)):
@@ -111,7 +113,7 @@ def _write_model(
             opened, job, path, choice.member, unfinished=choice.unfinished, own_statistics=choice.own_statistics
         )
     model = open_model(run, job, **vars(choice))
-    if warning := warning_about(model):
+    if warning := checked_warning(model, fault, as_network=path.suffix.lower() != ".onnx"):
         warn(warning)
     return model.export(path)
 

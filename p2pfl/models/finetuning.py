@@ -23,8 +23,9 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, flatten, save_model, share_the_rest
 from p2pfl.models.own_model import load_own_model, train_own
 from p2pfl.models.task_model import metrics_of
+from p2pfl.node.disk.run_files import FINETUNED_FILE
 from p2pfl.node.disk.store import privately
-from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, load_trained, metadata_of
+from p2pfl.report.trained_model import TrainedModel, load_trained, metadata_of
 from p2pfl.tables.notes import changes_in
 
 ROUNDS_DIVISOR = 10

@@ -3,11 +3,13 @@
 # Each kind of model is imported only when it is opened: that of a training loads torch, which takes seconds.
 # ruff: noqa: PLC0415
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.jobs.kind import Family, family_of, kind_of_family
 
 if TYPE_CHECKING:
@@ -93,27 +95,53 @@ def was_stopped(run: Path, member: str | None) -> bool:
 
 def verify_usable(
     run: Path, job: "JobHandle | None", member: str | None, *, finetuned: bool, unfinished: bool, best: bool
-) -> None:
-    """Raise `InvalidConfig` if the options name a result that must not be deployed, or a model made from it."""
+) -> Mistake | None:
+    """Raise `InvalidConfig` if the options name a result that must not be deployed, or a model made from it.
+
+    Returns:
+        With `finetuned`, why the member's data rejects the global model, if it does. The caller must then pass the
+        model that it uses to `checked_warning`.
+    """
     if finetuned and best:
         raise InvalidConfig("--finetuned is for a final model; remove it, or --best")
     if unfinished or best or _family(run, job) is not Family.TRAINING:
-        return
-    from p2pfl.node.jobs.training.result_fault import result_fault
+        return None
+    from p2pfl.node.jobs.training.result_fault import WORSE, result_fault
     from p2pfl.report.run_folder import open_run
     from p2pfl.report.trained_model import choose_peer
 
     opened = open_run(training_folder(run, job))
-    if fault := result_fault(choose_peer(opened, member).home.run_path, opened.charter):
-        raise InvalidConfig(f"{fault.text}; to use the result all the same, add --unfinished")
+    fault = result_fault(choose_peer(opened, member).home.run_path, opened.charter)
+    if fault is None or (finetuned and fault.kind == WORSE.kind and not opened.charter.is_script):
+        return fault
+    raise InvalidConfig(f"{fault.text}; to use the result all the same, add --unfinished")
 
 
 def open_for_use(
-    run: Path, job: "JobHandle | None", member: str | None, *, finetuned: bool, unfinished: bool, best: bool
+    run: Path,
+    job: "JobHandle | None",
+    member: str | None,
+    warn: Callable[[str], None],
+    *,
+    finetuned: bool,
+    unfinished: bool,
+    best: bool,
 ) -> "Model":
-    """Do `open_model` for predictions, which refuses what `verify_usable` does."""
-    verify_usable(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
-    return open_model(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
+    """Do `open_model` for predictions, and `warn` of the model. It refuses what `verify_usable` does."""
+    fault = verify_usable(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
+    model = open_model(run, job, member, finetuned=finetuned, unfinished=unfinished, best=best)
+    if warning := checked_warning(model, fault):
+        warn(warning)
+    return model
+
+
+def checked_warning(model: "Model", fault: Mistake | None, *, as_network: bool = False) -> str:
+    """Return the warning for a model's user, given what `verify_usable` has returned. Raises as `judge_finetuned`."""
+    if fault is None:
+        return warning_about(model)
+    from p2pfl.models.rejected import judge_finetuned
+
+    return judge_finetuned(model, fault, as_network=as_network)
 
 
 def script_run(run: Path, job: "JobHandle | None", *, unfinished: bool) -> "Run | None":

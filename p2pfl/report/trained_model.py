@@ -24,9 +24,10 @@ from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.own_statistics import OWN_STATISTICS_OF
 from p2pfl.node.disk.person_file import task_settings
-from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE
+from p2pfl.node.disk.run_files import BEST_FILE, FINETUNED_FILE, MODEL_FILE, OWN_BEST_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.jobs.training.better_model import NO_BETTER_ROUND, is_untrained
 from p2pfl.node.jobs.training.own_result import check_of
 from p2pfl.node.jobs.training.participation import Figures
 from p2pfl.node.jobs.training.round_log import Facts, read_log
@@ -36,9 +37,6 @@ from p2pfl.report.run_folder import Run, open_run
 
 if TYPE_CHECKING:
     from torch import nn
-
-FINETUNED_FILE = "finetuned.safetensors"
-"""In a member's run folder."""
 
 
 @dataclass(frozen=True)
@@ -228,6 +226,11 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     charter = trained.run.charter
     if monitor is None and not is_stored_global(GroupPlan.for_peer(charter, charter.roster()[0]), about):
         raise InvalidConfig(f"{path}: an earlier release has kept a model that is not global; export without --best")
+    if is_untrained(about, read_figures(run), charter):
+        raise InvalidConfig(
+            f"--best: {NO_BETTER_ROUND}, so there is no best one; compare the members' labels, inputs and learning "
+            "rates, and train again"
+        )
     vector = load_file(path)["model"]
     if vector.shape != flatten(trained.model).shape:
         raise InvalidConfig(f"{path}: does not fit this training's model; export without --best")

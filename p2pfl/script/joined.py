@@ -36,7 +36,7 @@ from p2pfl.script.session import Session
 from p2pfl.script.sharing.numbers import number_of
 from p2pfl.script.sharing.statistics import Member, fitted_for, has_totals, joining
 from p2pfl.script.sharing.survey import answer_survey
-from p2pfl.script.trial.link import open_trial_link
+from p2pfl.script.trial.link import TrialLink, open_trial_link
 
 if TYPE_CHECKING:
     from p2pfl.script.privacy.output_probe import Scale
@@ -199,6 +199,8 @@ def open_session(
         has_trainer=has_trainer,
         better=better,
     )
+    if has_summed and isinstance(link, TrialLink):
+        link.probe_unit(weights, session.evaluation)
     lifetime.at_success.append(session.end_report.send)
     lifetime.contexts.enter_context(session)
     if same is None or same:

@@ -91,6 +91,7 @@ from p2pfl.trial.sharing import job_terms, sharing_hints, trial_terms
 from p2pfl.trial.signals import interrupted_by_signals
 from p2pfl.trial.starter import Starter
 from p2pfl.trial.union import Collected, united, verify_suffices
+from p2pfl.trial.units import unit_warnings
 from p2pfl.trial.workload import workload_of
 
 if TYPE_CHECKING:
@@ -196,7 +197,8 @@ class Trial:
     def _with_verdicts(self, result: Result) -> Result:
         charter = load_charter(self._folder / CHARTER_FILE)
         copies = [(copy.role.site, copy.record) for copy in self._started]
-        warnings = [*same_data_warnings(charter, copies, result.sites), *result.warnings]
+        units = unit_warnings(self._records("local-only"), self._records("federated"), by_site=bool(result.sites))
+        warnings = [*same_data_warnings(charter, copies, result.sites), *units, *result.warnings]
         is_comparable = not any(each.startswith(NOT_COMPARABLE) for each in warnings)
         advice = advice_for(charter, result, result.sites, self._records("federated"), is_comparable=is_comparable)
         result = replace(result, warnings=warnings, advice=advice)

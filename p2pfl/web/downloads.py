@@ -23,6 +23,8 @@ class Export:
     name: str
     own_statistics: bool | None = None
     is_passport: bool = False
+    best: bool = False
+    finetuned: bool = False
 
     @property
     def file(self) -> str:
@@ -39,7 +41,7 @@ class Export:
         from p2pfl.models.export import Choice, write_result  # noqa: PLC0415 - only downloads need models
 
         member = job.consortium.file.home.path
-        choice = Choice(own_statistics=self.own_statistics)
+        choice = Choice(finetuned=self.finetuned, best=self.best, own_statistics=self.own_statistics)
         # The open file outlives its folder, so nothing stays behind if the browser goes away.
         with TemporaryDirectory(prefix="download-", dir=job.finished().folder) as folder:
             # The job's page has the warnings.

@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.gain import Gain
+from p2pfl.core.inputs import INPUTS_FILE
 from p2pfl.core.survey import VALUES_FILE
 from p2pfl.core.terms.shared import EXAMPLES, TOTALS_FILE
 from p2pfl.core.text import printable
 from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.status import State
+from p2pfl.models.input_export import exported_inputs, exported_totals
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.comparison_state import ComparisonState
@@ -30,7 +32,6 @@ from p2pfl.node.disk.local_baseline import read_baseline
 from p2pfl.node.disk.own_statistics import is_judged_with_own
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.shared_values import evaluations_in, final_evaluation
-from p2pfl.node.disk.totals_file import totals_content
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Job, OwnJob
@@ -39,7 +40,7 @@ from p2pfl.node.jobs.survey.job import result_warnings
 from p2pfl.node.jobs.training.check_scope import scope_of
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.own_result import gain_text
-from p2pfl.node.jobs.training.result_fault import result_fault
+from p2pfl.node.jobs.training.result_fault import model_in_place, result_fault
 from p2pfl.node.monitoring.shared_metrics import METRICS_FILE, NOT_MEASURED, metrics_content, noise_notes
 from p2pfl.studies.answer import MODEL_FILE as STUDY_MODEL_FILE
 from p2pfl.studies.answer import Answer, Table
@@ -62,6 +63,8 @@ if TYPE_CHECKING:
     from p2pfl.vertical.report import Report
 
 NOT_COMPARED = "The model has not been compared with local-only training. Whoever runs your script can do that."
+BEST_FILE = "best-model.safetensors"
+PERSONALIZED_FILE = "personalized-model.onnx"
 OWN_STATISTICS_FILE = "model-own-statistics.safetensors"
 AVERAGED_STATISTICS_FILE = "model-averaged-statistics.safetensors"
 TWO_MODELS = (
@@ -107,7 +110,9 @@ class Outcome:
 
     def offered(self) -> list[str]:
         """Return the names of the downloads that will not be refused."""
-        return [name for name, source in self.files.items() if not (self.refusal and isinstance(source, Export))]
+        exports = {name: each for name, each in self.files.items() if isinstance(each, Export)}
+        refused = {name for name, each in exports.items() if self.refusal and not (each.best or each.finetuned)}
+        return [name for name in self.files if name not in refused]
 
 
 class _Curve:
@@ -215,7 +220,9 @@ def of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     if any(label == METRICS["auc"] for _, label in outcome.figures):
         outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
     if own_job.charter.shared_statistics:
-        outcome.files[TOTALS_FILE] = partial(totals_content, own_job.charter, own_job.files, model.parent)
+        outcome.files[TOTALS_FILE] = partial(exported_totals, own_job.charter, own_job.files, model.parent)
+    if own_job.charter.model.inputs is not None:
+        outcome.files[f"model.{INPUTS_FILE}"] = partial(exported_inputs, own_job.charter, own_job.files, model.parent)
     if own_job.charter.evaluation_noise is None:
         _add_final_table(outcome, job.consortium, own_job)
     if own_job.charter.shared_metrics:
@@ -236,6 +243,7 @@ def _add_model(outcome: Outcome, charter: Charter, run: Path) -> None:
     """Offer the model's files, and say beforehand what `p2pfl export` would refuse."""
     if fault := result_fault(run, charter):
         outcome.refusal = fault.text
+        _add_better_model(outcome, charter, run)
     outcome.notes.append(scope_of(run, is_evaluation=charter.is_evaluation).line)
     if is_judged_with_own(run):
         outcome.files[OWN_STATISTICS_FILE] = Export(OWN_STATISTICS_FILE, own_statistics=True)
@@ -246,6 +254,15 @@ def _add_model(outcome: Outcome, charter: Charter, run: Path) -> None:
     outcome.files[outcome.exported.file] = outcome.exported
     if charter.model.base:
         outcome.warnings.append("The model's file lacks the frozen base, which your script loads itself.")
+
+
+def _add_better_model(outcome: Outcome, charter: Charter, run: Path) -> None:
+    """Offer the model that the refusal advises."""
+    better = model_in_place(run, charter)
+    if better is not None and better.which == "best":
+        outcome.files[BEST_FILE] = Export(BEST_FILE, own_statistics=is_judged_with_own(run), best=True)
+    elif better is not None and better.which == "personalized":
+        outcome.files[PERSONALIZED_FILE] = Export(PERSONALIZED_FILE, finetuned=True)
 
 
 def _add_remarks(outcome: Outcome, job: JobHandle, own_job: OwnJob[Any]) -> None:

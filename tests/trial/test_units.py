@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from sklearn.preprocessing import StandardScaler
 
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.script.comparison import Comparison
 from p2pfl.script.frameworks import weights_of
@@ -56,7 +57,7 @@ def test_a_script_that_fails_on_a_constant_model_gets_its_weights_back():
 
 @pytest.mark.parametrize(("more", "metric"), [({}, "loss"), ({"r2": -0.2}, None), ({"accuracy": 0.5}, None)])
 def test_the_scores_that_the_warning_advises_have_no_unit(more, metric):
-    assert metric_with_unit({"loss": 1.0, **more}, TrainingTerms()) == metric
+    assert metric_with_unit({"loss": 1.0, **more}, modes_of(["loss", *more])) == metric
 
 
 @pytest.mark.parametrize(("sums", "initial", "is_told"), [(True, 1.4, True), (True, 1.0, False), (False, 1.4, False)])

@@ -14,11 +14,12 @@ from p2pfl.models.personal.table_models import GlobalModel
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.disk.model_comparison import Comparison, global_model_digest, write_comparison
 from p2pfl.node.disk.person_file import person_of_run
+from p2pfl.node.disk.run_files import FINETUNED_FILE
 from p2pfl.node.jobs.kind import Family, family_of
 from p2pfl.node.jobs.training.job import home_of
 from p2pfl.report.peer_run import PeerRun, task_of
 from p2pfl.report.run_folder import Run, open_run
-from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, load_trained, peers_named
+from p2pfl.report.trained_model import TrainedModel, load_trained, peers_named
 from p2pfl.tables.notes import changes_in
 
 

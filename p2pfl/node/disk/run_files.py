@@ -59,6 +59,7 @@ PEERS_FOLDER = "peers"
 """In the folder of a run with several peers: one folder for each of them."""
 HISTORY_BYTES = 64 << 20
 """Disk space that the model copies of one peer may take; they are drawn as the consensus plot."""
+FINETUNED_FILE = "finetuned.safetensors"
 REFUSED_FILE = "refused-update.txt"
 """Why the peer has refused a script's update in a job of a series. That job then fails."""
 

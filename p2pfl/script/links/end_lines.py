@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.node.disk.warnings_file import read_warnings
-from p2pfl.node.jobs.training.ending import REJECTED, model_warning
+from p2pfl.node.jobs.training.ending import REJECTED, REJECTED_WITHOUT_BEST, model_warning
 from p2pfl.node.jobs.training.own_result import lacks_baseline
 from p2pfl.node.jobs.training.participation import participation_in
 from p2pfl.node.monitoring.shared_metrics import monitor_lines
@@ -18,7 +18,9 @@ def tell_of_end(peer: PeerProcess | JobPeer, run: Path, training: TrainingTerms)
     """Show the warnings about the result, why the job has ended, who took part, and the next step."""
     warning = peer.model_warning() if isinstance(peer, JobPeer) else model_warning(run)
     # A rejection is told as `worse-result`. As a warning that a filter raises, it would halt a series, which all see.
-    if warning := warning.replace(f"{REJECTED}; ", "").removesuffix(REJECTED).removesuffix("; "):
+    for rejected in (REJECTED, REJECTED_WITHOUT_BEST):
+        warning = warning.replace(f"{rejected}; ", "").removesuffix(rejected).removesuffix("; ")
+    if warning:
         show(warning)
     for line in monitor_lines(training, run):
         sys.stderr.write(f"p2pfl.join: {line}\n")

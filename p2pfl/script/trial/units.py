@@ -15,11 +15,9 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.gain import gain_of
-from p2pfl.core.metric_kinds import modes_of
-from p2pfl.core.terms import TrainingTerms
+from p2pfl.core.metrics import Mode
 from p2pfl.script.model.weights import Weights
 
-Measure = Callable[[], Mapping[str, float]]
 _TOLERANCE = 1e-5
 _SCORE_WITH_UNIT = re.compile("psnr|lik|neg|minus|^-|reward", re.IGNORECASE)
 
@@ -44,15 +42,15 @@ class Unit(NamedTuple):
         return is_equal or (self.is_restored and other.is_restored)
 
 
-def metric_with_unit(metrics: Mapping[str, float], training: TrainingTerms) -> str | None:
+def metric_with_unit(metrics: Mapping[str, float], modes: Mapping[str, Mode]) -> str | None:
     """Return the metric by which rows are compared, unless it is a score such as accuracy or R², which has no unit."""
-    gain = gain_of(metrics, metrics, modes_of(metrics, training.monitor, training.mode))
+    gain = gain_of(metrics, metrics, modes)
     if gain is None or gain.full is not None:
         return None
     return gain.metric if gain.mode == "min" or _SCORE_WITH_UNIT.search(gain.metric) else None
 
 
-def measure_unit(metric: str, initial: float, weights: Weights, measure: Measure) -> Unit:
+def measure_unit(metric: str, initial: float, weights: Weights, measure: Callable[[], Mapping[str, float]]) -> Unit:
     """Evaluate the model once with parameters of 0, and give it its own back."""
     tensors = weights.read(weights.parameters_among(weights.shapes(), guess=True))
     own = {key: replace(each, data=each.data.copy()) for key, each in tensors.items()}

@@ -18,10 +18,13 @@ from p2pfl.gossip.consortium.status import job_status
 from p2pfl.gossip.overlay.settle import why_unproven
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.models import result_file
+from p2pfl.models.opening import open_for_use
+from p2pfl.models.personal.making import personalize_job
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.files import RESULT, path_for
 from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
-from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.own_figures import note_figures
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, FINETUNED_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import MAX_BYTES, TRACE_FILE, TraceWriter, older_of
 from p2pfl.node.jobs.kind import Result
@@ -31,6 +34,7 @@ from p2pfl.node.jobs.training.ending import REJECTED, end_trace_of_fetched, mode
 from p2pfl.node.jobs.training.job import KIND, home_of
 from p2pfl.node.jobs.training.result_fault import result_fault
 from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.report.trained_model import load_trained, metadata_of
 from p2pfl.web.outcomes import of_training
 
 AWAY, OTHERS = "bank-b", ("bank-a", "bank-c")
@@ -146,15 +150,17 @@ def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, sp
     assert spoiled.auc(spoiled.run / MODEL_FILE) == spoiled.auc(spoiled.run / AVERAGE_FILE)
     assert model_warning(spoiled.run) == REJECTED
     done, best = banks[AWAY].job(spoiled.job.id), spoiled.run / "exported.safetensors"
-    for use in (done.result, partial(p2pfl.export, done, best), partial(p2pfl.export, done, best, finetuned=True)):
+    for use in (done.result, partial(p2pfl.export, done, best)):
         with pytest.raises(InvalidConfig, match=r"the result has auc .*--best .*unfinished"):
             use()
-    assert "--best" in of_training(done, spoiled.job).refusal
+    outcome = of_training(done, spoiled.job)
+    assert "--best writes the best model, which has auc 0." in outcome.refusal
+    assert outcome.offered() == ["best-model.safetensors"]
     with pytest.warns(UserWarning):
         p2pfl.export(done, best, best=True)
     assert spoiled.auc(best) > 0.6
     with pytest.raises(InvalidConfig, match="run p2pfl finetune"):
-        p2pfl.export(done, best, finetuned=True, unfinished=True)
+        p2pfl.export(done, best, finetuned=True)
     write_result = partial(result_file.write, banks.folders[AWAY], done.id, best)
     add_mistake(spoiled.run, Mistake("few-averages", "another problem", "", outcome="allowed"))
     with pytest.raises(InvalidConfig, match="the result has auc"):
@@ -214,3 +220,50 @@ def test_on_a_graph_only_neighbors_get_a_result_that_is_not_common(banks, is_com
     )
     assert neighbor.name == AVERAGE_FILE
     assert distant == (neighbor if is_common else None)
+
+
+def without_best_round(job, run):
+    """Let the untrained model be the best one that the member has seen."""
+    peer = Peer.prepare(home_of(job))
+    (run / BEST_FILE).unlink()
+    note_figures(run, best={}, best_rounds=None)
+    untrained = flatten(peer.trainer.model)
+    OwnBest(peer).see(0, untrained, peer.trainer.evaluate(untrained) | {"auc": 0.5})
+
+
+def test_the_untrained_model_is_never_the_best_one(banks, spoiled, monkeypatch, tmp_path):
+    without_best_round(spoiled.job, spoiled.run)
+    fetch(banks, spoiled, monkeypatch)
+    done = banks[AWAY].job(spoiled.job.id)
+    outcome = of_training(done, spoiled.job)
+    assert outcome.refusal.endswith("no trained model that does better")
+    assert "--best" not in model_warning(spoiled.run)
+    assert not outcome.offered()
+    with pytest.raises(InvalidConfig, match="no round has improved on the untrained model"):
+        p2pfl.export(done, tmp_path / "best.safetensors", best=True)
+
+
+def test_the_model_that_is_asked_for_is_judged_and_the_best_of_all_is_advised(banks, spoiled, monkeypatch, tmp_path):
+    without_best_round(spoiled.job, spoiled.run)
+    fetch(banks, spoiled, monkeypatch)
+    folder, done, said = banks.folders[AWAY], banks[AWAY].job(spoiled.job.id), []
+    use = partial(open_for_use, folder, done, None, said.append, finetuned=True, unfinished=False, best=False)
+    auc = personalize_job(folder, done.id).scores["personalized"]
+    outcome = of_training(done, spoiled.job)
+    assert outcome.refusal.endswith(f"; --finetuned takes your personalized model, which has auc {auc:.4g}")
+    assert outcome.offered() == ["personalized-model.onnx"]
+    use()
+    assert f"rejects the global model; the personalized model has auc {auc:.4g}, and passes" in said[0]
+    with pytest.raises(InvalidConfig, match=r"write a file that ends in \.onnx"):
+        p2pfl.export(done, tmp_path / "model.safetensors", finetuned=True)
+
+    trained = load_trained(home_of(spoiled.job).path, None)
+    save_model(spoiled.run / FINETUNED_FILE, trained.model, metadata_of(trained))  # as bad as the result
+    with pytest.raises(InvalidConfig, match=r"fine-tuned model has .*rejected too.*after p2pfl finetune, --finetuned"):
+        use()
+    good = trained.model
+    with torch.no_grad():
+        good.layers[2].weight.neg_()
+    save_model(spoiled.run / FINETUNED_FILE, good, metadata_of(trained))
+    use()
+    assert "the fine-tuned model has auc" in said[1]

@@ -42,7 +42,8 @@ from p2pfl.node.disk.own_figures import note_figures, read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, SET_ASIDE_FILE, own_best_file
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import link, read_bytes, replace_durably
-from p2pfl.node.jobs.training.ending import NOT_CHECKED, REJECTED, add_to_model, mark_unchecked
+from p2pfl.node.jobs.training.better_model import has_trained_best
+from p2pfl.node.jobs.training.ending import NOT_CHECKED, REJECTED, REJECTED_WITHOUT_BEST, add_to_model, mark_unchecked
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
 from p2pfl.node.jobs.training.own_result import check_of, modes_in
 from p2pfl.node.jobs.training.script.steps import metrics_of_earlier
@@ -200,7 +201,7 @@ class OwnBest:
             is_clear, has_false_bias = self._by_rows(seen)
             self._note(seen, last=seen.metrics, is_clear=is_clear, has_false_bias=has_false_bias)
             if (check := check_of(read_figures(self._run))) is not None and check.is_rejected:
-                warnings = (REJECTED,)
+                warnings = (REJECTED if has_trained_best(self._path, self._charter) else REJECTED_WITHOUT_BEST,)
             elif is_done and metrics:
                 self._keep_if_best(seen, last)
                 warnings = (WORSE_THAN_ALONE,) if self._is_worse_than_alone(seen) else ()

@@ -26,7 +26,8 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.warnings_file import read_warnings
 
 NOT_CHECKED = "this member's held-out data has not checked the model: {reason}"
-REJECTED = "this member's held-out data rejects this model; p2pfl export --best writes the best one that it has seen"
+REJECTED_WITHOUT_BEST = "this member's held-out data rejects this model"
+REJECTED = f"{REJECTED_WITHOUT_BEST}; p2pfl export --best writes the best one that it has seen"
 _CHECK_KEYS = ("warning", "best_rounds")
 
 

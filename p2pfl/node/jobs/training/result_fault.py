@@ -14,6 +14,7 @@ from p2pfl.node.disk.own_figures import read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, STOPS_FILE
 from p2pfl.node.disk.shared_values import final_evaluation
 from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.jobs.training.better_model import BetterModel, better_model
 from p2pfl.node.jobs.training.check_scope import UNCHECKED, unchecked_fault
 from p2pfl.node.jobs.training.own_result import check_of, decline_text
 from p2pfl.node.jobs.training.participation import participation_in
@@ -32,14 +33,15 @@ WORSE = Mistake(
     "worse-result",
     "{decline}",
     "check that all members code their labels alike and give targets and inputs the same unit and scale, then try a "
-    "lower learning rate or fewer rounds, and last suspect poisoning; p2pfl export --best writes the best model",
+    "lower learning rate or fewer rounds, and last suspect poisoning; {better}",
 )
 WORSE_WITHOUT_CLASSES = Mistake(
     WORSE.kind,
     WORSE.problem,
     "check that all members give targets and inputs the same unit and scale, then try a lower learning rate or fewer "
-    "rounds, and last suspect poisoning; p2pfl export --best writes the best model",
+    "rounds, and last suspect poisoning; {better}",
 )
+NO_BETTER_MODEL = "this member has no trained model that does better"
 CUT_OFF = Mistake(
     "weight-cut-off",
     "{name} reached {value:.3g}, and secure aggregation has cut it off at averaging.clip = {clip:g}",
@@ -58,13 +60,20 @@ def result_fault(run: Path, charter: Charter) -> Mistake | None:
     check = check_of(figures) if has_stops or figures.is_judged else None
     if check is not None and check.is_rejected:  # First, so that allowing another kind does not hide it.
         worse = WORSE if may_have_classes(check.gain.metric) else WORSE_WITHOUT_CLASSES
-        return worse.format(decline=decline_text(check, figures))
+        better = better_model(run, charter, check.gain.metric)
+        return worse.format(decline=decline_text(check, figures), better=better.advice if better else NO_BETTER_MODEL)
     if cut_off := next((each for each in read_mistakes(run) if each.kind == CUT_OFF.kind), None):
         return cut_off
     if has_stops and (fault := _lack_of_training(run, charter, continues=figures.continues)):
         return fault
     unchecked = unchecked_fault(run)
     return None if is_allowed(run, unchecked) else unchecked  # Nothing else speaks against that result.
+
+
+def model_in_place(run: Path, charter: Charter) -> BetterModel | None:
+    """Return the model that `result_fault` advises, if the member's data rejects the result."""
+    check = check_of(read_figures(run))
+    return better_model(run, charter, check.gain.metric) if check is not None and check.is_rejected else None
 
 
 def note_cut_off(run: Path, cut_off: CutOff) -> None:

@@ -13,7 +13,8 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import is_held, privately
 from p2pfl.node.disk.versions import runs_before
-from p2pfl.node.jobs.training.ending import REJECTED
+from p2pfl.node.jobs.training.better_model import has_trained_best
+from p2pfl.node.jobs.training.ending import REJECTED_WITHOUT_BEST
 from p2pfl.node.jobs.training.personal_layers import checkpoint_round, last_layers, put_layers
 from p2pfl.node.jobs.training.round_log import AVERAGED, read_log
 
@@ -62,7 +63,7 @@ def write_unfinished(home: Home, signer: Signer | None = None) -> Path:
                 step = f"name {earlier} instead, which has the model of an earlier version of the charter"
         raise InvalidConfig(f"{run}: no training round gave this member an average; {step}")
     remarks.append(_held_out_remark(run))
-    if (run / BEST_FILE).exists():
+    if has_trained_best(run / BEST_FILE, charter):
         remarks.append("p2pfl export --unfinished --best takes the best evaluated model")
     base = run / MODEL_FILE
     if not base.exists():
@@ -84,7 +85,7 @@ def _held_out_remark(run: Path) -> str:
     """Return what is known of the last average's quality. A peer that stops records only a rejection."""
     at_stop = metadata_in(run / MODEL_FILE)
     unjudged = "it was not judged as a final model on this member's held-out data"
-    if REJECTED not in at_stop.get("warning", "") and "best_rounds" not in at_stop:
+    if REJECTED_WITHOUT_BEST not in at_stop.get("warning", "") and "best_rounds" not in at_stop:
         return unjudged
     if int(at_stop.get("rounds", 0)) < average_rounds(run):  # The peer has trained on since that stop.
         return f"{unjudged}, which clearly rejected an earlier average"

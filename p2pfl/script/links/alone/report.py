@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import counted, printable
 from p2pfl.node.disk.local_baseline import LocalBaseline, write_baseline
@@ -105,7 +106,8 @@ def _other_data(own: Comparison) -> str:
 
 def _other_unit(own: Comparison, charter: Charter) -> str:
     """Return a warning if own totals have changed the initial model's error, as when they scale the target."""
-    if not charter.shared_statistics or not (metric := metric_with_unit(own.final("local-only"), charter.training)):
+    modes = modes_of(own.metrics, charter.training.monitor, charter.training.mode, own.better)
+    if not charter.shared_statistics or not (metric := metric_with_unit(own.final("local-only"), modes)):
         return ""
     alone, job = (Unit(metric, own.series(row, metric).get(0, math.nan)) for row in ("local-only", "federated"))
     return "" if alone.equals(job) else f"warning: {other_unit_text(printable(metric))}"
