@@ -189,7 +189,7 @@ class TrialLink:
             return
         weights, evaluation = self._probe
         self._probe = None
-        if metric := metric_with_unit(metrics, evaluation.directions.modes_of(metrics, self.terms().charter.training)):
+        if metric := metric_with_unit(metrics, evaluation.modes_of(metrics)):
             self._role.tell("probed", unit=measure_unit(metric, metrics[metric], weights, evaluation.measure))
 
     def terms(self) -> Terms:
