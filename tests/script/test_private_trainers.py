@@ -2,6 +2,7 @@
 
 import logging
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import pytest
@@ -10,12 +11,19 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.data import DataLoader, WeightedRandomSampler
+from torch.utils.data import DataLoader, WeightedRandomSampler, default_collate
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.learning.dp_sgd.steps import ExampleNoise, PrivateGradients
+from p2pfl.node.disk.charter_file import render_charter
+from p2pfl.script import frameworks
+from p2pfl.script.links.local_link import LocalLink
+from p2pfl.script.links.peer_link import PeerLink
+from p2pfl.script.links.terms import read_terms, terms_of
 from p2pfl.script.role import FOLDER
+from tests.living import BANKS, make_consortium
+from tests.node.consortium.offline import Offline
 from tests.script.paying_peer import ROUNDS, STEPS, PayingOnce, make_members
 from tests.script.stand_in import Crash, StandIn, with_library
 
@@ -373,6 +381,36 @@ def test_a_member_whose_dataset_names_persons_gives_them_to_the_callback(train, 
     peer = member(tmp_path, monkeypatch, index=2)
     train(peer.folder, options={"persons": [row // 4 for row in range(40)], "public_shapes": True})
     assert (peer.link.hello.unit, peer.link.hello.examples, len(peer.sent)) == ("person", 10, ROUNDS)
+
+
+@both
+def test_an_evaluation_with_dp_counts_the_held_out_rows_but_for_a_bad_one(train, tmp_path, monkeypatch):
+    budget = {"datasets": {"loans": {"epsilon": 8.0, "person": False}}}
+    banks = Offline(make_consortium(tmp_path, BANKS[:3], settings=dict.fromkeys(BANKS[:3], budget)))
+    p2pfl.save_model(Classifier(), start := tmp_path / "start.safetensors")
+    job = banks["bank-a"].propose(start=str(start), training={"rounds": 0}, epsilon=1).terms()
+    link = LocalLink(
+        terms_of(render_charter(job.charter), next(job.folder.rglob(job.charter.model.file)).with_name("charter.toml")),
+        0,
+    )
+    monkeypatch.setattr(frameworks, "open_link", lambda *_: nullcontext(link))
+    with pytest.warns(UserWarning, match="some rows of held_out= are not in the metrics"):
+        train(tmp_path, options={"held_out": [rows()[0] | {"labels": 7}, *rows()]})
+    batch = default_collate(rows())
+    hits = Classifier().layer(batch["inputs"]).argmax(1) == batch["labels"]
+    assert float(link.final_metrics()["accuracy"]) == pytest.approx(float(hits.float().mean()))
+
+
+@both
+def test_a_script_that_starts_after_the_job_makes_no_private_step(train, peer, monkeypatch):
+    train(peer.folder, **{"enable_checkpointing": False} if train is lightning else {"save_strategy": "no"})
+    result = read_terms(peer.home().charter_path)
+    monkeypatch.setattr(PeerLink, "begin_repeat", lambda _: True)
+    monkeypatch.setattr(PeerLink, "load_last_average", lambda link, load: load(link.initial_model()) or result.shapes)
+    monkeypatch.setattr(PrivateGradients, "step", lambda _: pytest.fail("nobody has paid for this step"))
+    trainer = train(peer.folder)
+    steps = trainer.global_step if train is lightning else trainer.state.global_step
+    assert steps % ROUNDS == 0 < steps, "it has repeated its last step, in which it saves"
 
 
 @both

@@ -771,7 +771,8 @@ def _private_script_notes(job: OwnJob[Charter]) -> tuple[str, ...]:
         return (
             "before the job begins, p2pfl run SCRIPT --config FOLDER --alone says at no cost whether your model would "
             "give only its loss, and why",
-            f"the dataset {job.dataset.name} is charged, so give federation.private or the callback rows of it as held_out=",
+            f"the dataset {job.dataset.name} is charged, so give federation.private or the callback rows of it as "
+            "held_out=",
         )
     persons = "" if job.person is None else f", with the ids of {job.person} as persons="
     return (

@@ -34,7 +34,9 @@ def unit_fault(given: Unit | None, required: Unit | None) -> str:
     if required in (None, given):
         return ""
     if required == "person":
-        return "this job protects persons at this member; give federation.private or the callback persons=, an id for each row"
+        return (
+            "this job protects persons at this member; give federation.private or the callback persons=, one id a row"
+        )
     return "this job has begun to protect single rows, and cannot change to persons; remove persons="
 
 
