@@ -77,7 +77,7 @@ def approve(
     handle = _job(folder, job)
     handle.await_files(only_terms=False, tell=say)  # The summary of a task's code needs all files.
     terms = terms_lines(handle, dataset)
-    say_all([*heading(handle.consortium, handle.view()), *terms, *approval_lines(handle)])
+    say_all([*heading(handle.consortium, handle.view()), *terms, *approval_lines(handle, dataset)])
     unconfirmed = to_confirm(handle)
     if unconfirmed and dataset in (None, handle.dataset()):
         _confirm_command(unconfirmed, yes=yes)

@@ -113,7 +113,15 @@ def propose(
     ] = None,
     with_files: Annotated[
         list[Path] | None,
-        typer.Option("--with", metavar="FILE", help="Send this file too, such as a configuration. Repeatable."),
+        typer.Option(
+            "--with", metavar="PATH", help="Send this file or folder too, such as a configuration. Repeatable."
+        ),
+    ] = None,
+    own_files: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--own", metavar="PATH", help="Do not send this file or folder: each site has its own. Repeatable."
+        ),
     ] = None,
     send_arguments: Annotated[
         bool, typer.Option("--send-arguments", help="Also show the others the arguments of the script in its trial.")
@@ -260,6 +268,7 @@ def propose(
             unfinished=unfinished,
             send_script=script_from or send_script,
             with_files=with_files or (),
+            own_files=own_files or (),
             send_arguments=send_arguments,
         )
         _show(job, tell, as_json=as_json)
@@ -376,6 +385,10 @@ def code(
     job: JobId,
     *,
     whole: Annotated[bool, typer.Option("--all", help="Show all lines, also those that you have approved.")] = False,
+    against: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="Show only what differs from this checkout, which you trust."),
+    ] = None,
     out: Annotated[
         Path | None, typer.Option("--out", metavar="FOLDER", help="Write the files into this new folder instead.")
     ] = None,
@@ -387,11 +400,13 @@ def code(
     from p2pfl.commands.text.code import code_lines
     from p2pfl.node.consortium.client import Consortium
 
+    if against is not None and (whole or out is not None):
+        raise InvalidConfig("--against shows only differences; remove it, or --all and --out")
     handle = arrived_job(Consortium(folder), job)
     if (carried := handle.code()) is None:
         raise InvalidConfig(f"job {handle.id[:8]} carries no script; p2pfl jobs names any other code that it has")
     if out is None:
-        say_all(code_lines(carried, whole=whole))
+        say_all(code_lines(carried, whole=whole, against=against))
     else:
         carried.write(out)
         say(f"wrote the files into {quoted(out)}; the job starts python {carried.script.start}")

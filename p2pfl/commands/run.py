@@ -388,7 +388,7 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
     from p2pfl.node.consortium.script_runs import note_start_by_hand
     from p2pfl.script.arguments import filled
     from p2pfl.script.launch.carried import start_of
-    from p2pfl.script.launch.job_run import remaining, run_job
+    from p2pfl.script.launch.job_run import remaining, run_job, run_with_files
     from p2pfl.script.launch.series_run import run_series
     from p2pfl.script.links.job_choice import parameters_of
     from p2pfl.script.role import ALONE, JOB, OUTPUT, own_output
@@ -419,7 +419,10 @@ def _run_as_member(script: "Script", arguments: Sequence[str], config: Path, env
             code = run_job(config, job, script, arguments, say, output=followed).code
             raise typer.Exit(1 if code is None or code < 0 else code)
     words, of_parameters = filled(arguments, parameters_of(config, environment[JOB] or None), output, start.code)
-    _become_script(start.script, words, environment | of_parameters | start.environment)
+    environment |= of_parameters | start.environment
+    if start.files:
+        raise typer.Exit(run_with_files(start, words, environment))
+    _become_script(start.script, words, environment)
 
 
 def _become_script(script: "Script", arguments: Sequence[str], environment: dict[str, str]) -> None:
@@ -569,9 +572,9 @@ def _show_facts(facts: Mapping[str, Sequence[str]]) -> None:
 
 
 def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", objection: str) -> None:
-    from p2pfl.core.script_pack import SCRIPT_FILE
     from p2pfl.node.disk.inputs_file import trial_lists
     from p2pfl.node.disk.trial_files import TrialCommand, write_command
+    from p2pfl.trial.code import sending_lines
 
     can_survey = bool(trial_lists(folder)) and "privacy" not in settings.sections()
     if can_survey:
@@ -585,5 +588,5 @@ def _show_next(context: typer.Context, folder: Path, settings: "TrialSettings", 
         say(f"if members may have other classes or categories, first: {survey}")
     weighted = " --weighted MAX" if settings.weighted else ""
     say(f"next, among real members: p2pfl propose FOLDER --like {quoted(folder)}{weighted}")
-    if (folder / SCRIPT_FILE).exists():
-        say("  Add --send-script, and the job carries the code that this trial ran, for each member to approve.")
+    for line in sending_lines(folder):
+        say(f"  {line}")

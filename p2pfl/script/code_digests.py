@@ -13,6 +13,8 @@ from p2pfl.node.jobs.training.script.messages import MAIN, MAX_CODE_FILES
 MAX_FILE_BYTES = 1 << 24
 """Only so much of a file is compared."""
 _INSTALLED = ("/site-packages/", "/dist-packages/")
+of_this_site: set[str] = set()
+"""The files of the modules that a sent script has declared as each site's own. They are meant to differ."""
 
 
 def script_name() -> str:
@@ -41,7 +43,7 @@ def code_files() -> dict[str, Path]:
             continue
         if file == script:
             files[MAIN] = Path(file)
-        elif file.endswith(".py"):
+        elif file.endswith(".py") and file not in of_this_site:
             ending = "/__init__.py" if file.endswith("/__init__.py") else ".py"
             files[name.replace(".", "/") + ending] = Path(file)
     folder = Path(script).resolve().parent

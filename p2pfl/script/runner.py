@@ -24,7 +24,7 @@ from p2pfl.node.disk.run_files import JOBS_FOLDER
 from p2pfl.node.disk.script_life import live_until_exit
 from p2pfl.script.libraries import import_leading, renew_multiprocessing
 from p2pfl.script.member_seed import seed_script
-from p2pfl.script.role import ALONE, CODE, FOLDER, JOB, Role, own_role
+from p2pfl.script.role import ALONE, FOLDER, JOB, PACK, Role, own_role
 from p2pfl.script.trial.import_watch import ImportWatch
 from p2pfl.script.workers import watch_workers
 
@@ -64,7 +64,7 @@ def _main() -> None:
     del sys.argv[0]
     script = sys.argv[0]
     file = Path(script) if Path(script).is_absolute() else None
-    folder = os.environ.get(CODE) or str(folder_of(file or script))
+    folder = str(folder_of(file or script))
     role = own_role()
     sys.excepthook = partial(_report, role)
     atexit.register(gc.unfreeze)  # A frozen library may hold a file of the script, which only a collection closes.
@@ -105,7 +105,12 @@ def _prepare_member(folder: str, file: Path | None) -> None:
         live_until_exit((config if config.is_dir() else config.parent) / JOBS_FOLDER / os.environ[JOB])
     seed_script()
     watch_workers()
-    sys.path.insert(0, folder)
+    if PACK in os.environ:
+        from p2pfl.script.sent_modules import use_sent_modules  # noqa: PLC0415 - only a carried script needs it
+
+        use_sent_modules(file)
+    else:
+        sys.path.insert(0, folder)
     if launcher := os.environ.pop(LAUNCHER, None):
         threading.Thread(target=_end_with, args=(int(launcher),), daemon=True).start()
     with without_collection():  # This also keeps the libraries out of the searches for the script's objects.
@@ -149,8 +154,6 @@ def _verify_exists(module: str) -> None:
         spec = None
     if spec is None:
         raise InvalidConfig(f"-m {module}: there is no such module; start p2pfl run where python -m {module} works")
-    if (code := os.environ.get(CODE)) and not Path(spec.origin or "").is_relative_to(code):
-        raise InvalidConfig(f"-m {module}: an installed module has the name of the job's script; have that renamed")
 
 
 def _end_with(launcher: int) -> None:

@@ -38,6 +38,8 @@ ALLOWABLE = (WITHOUT_ROWS - OF_PRIVACY) | {
     "no-loop",
     "optimizer-in-train-mode",
     "optimizer-takes-back",
+    "other-copy",
+    "other-module",
     "other-names",
     "other-order",
     "place-lost",

@@ -1,131 +1,281 @@
-"""Stores the code that a trial's copies have run, for `p2pfl propose --send-script`."""
+"""Stores the code that a trial's copies have run, and what else they have used, for `p2pfl propose --send-script`."""
 
-import ast
+import hashlib
 import json
-import os
 import sys
 import time
-import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
-from importlib.metadata import distributions
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.script_pack import Package, ScriptPack
-from p2pfl.node.disk.script_files import is_installed, limited_bytes
-from p2pfl.node.disk.trial_script import store_script
-from p2pfl.script.runner import Script, folder_of
+from p2pfl.core.script_pack import MAX_FILES, ROOT_MARKS, Package, ScriptPack, file_fault, is_plain_part
+from p2pfl.node.disk.project_files import Project, folder_of, installed_version
+from p2pfl.node.disk.script_choices import Decision
+from p2pfl.node.disk.script_files import limited_bytes, sendable_bytes
+from p2pfl.node.disk.trial_script import Origin, store_problem, store_script
+from p2pfl.script.runner import Script
 from p2pfl.script.trial.imported import IMPORTED_FILE
+from p2pfl.trial.import_statements import Import, files_of, imports_in
+
+_MAIN = ("__main__", "__mp_main__")
 
 
 def store_code(trial: Path, script: Script, arguments: Sequence[str], began: float) -> None:
     """Store the code of a trial, or of a series of trials, that `began` at this time since 1970."""
-    store_script(trial, folder_of(script), partial(_collect, trial, script, tuple(arguments), began))
+    try:
+        store_script(trial, *_Collection(trial, script, began).result(tuple(arguments)))
+    except (InvalidConfig, ValueError) as error:  # A name or an argument may be no Unicode.
+        store_problem(trial, str(error))
 
 
-def _collect(trial: Path, script: Script, arguments: tuple[str, ...], began: float) -> ScriptPack:
-    local: dict[str, str] = {}
-    installed: dict[str, str] = {}
-    for path in sorted([*trial.glob(f"*/{IMPORTED_FILE}"), *trial.glob(f"*/*/{IMPORTED_FILE}")]):
+def sending_lines(trial: Path) -> list[str]:
+    """Return what `--send-script` will ask of the proposer, or why it cannot send this trial's code."""
+    try:
+        decision = Decision(trial)
+    except InvalidConfig as error:
+        return [f"No job can carry this code yet. {error}"]
+    lines = ["Add --send-script, and the job carries the code that this trial ran, for each member to approve."]
+    if decision.undecided:
+        choice = (
+            "Unless an earlier job has settled it, send these (--with PATH) or leave them to each site (--own PATH)"
+        )
+        lines.append(f"{choice}: {decision.listed(decision.undecided)}")
+    return lines
+
+
+def root_of(script: Script) -> Path:
+    """Return the working folder if the script lies below it, and else the script's folder."""
+    if isinstance(script, Path):
+        folder = script.resolve().parent
+        if not (folder.is_relative_to(Path.cwd()) and all(map(is_plain_part, folder.relative_to(Path.cwd()).parts))):
+            return folder
+    return Path.cwd()
+
+
+@dataclass
+class _Notes:
+    """The `IMPORTED_FILE` of all copies. A path in `read` or `listed` has the sites whose copies did that."""
+
+    local: dict[str, str] = field(default_factory=dict)
+    installed: dict[str, str] = field(default_factory=dict)
+    main: str = ""
+    path: list[str] = field(default_factory=list)
+    sites: set[str] = field(default_factory=set)
+    imported: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    read: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    listed: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    written: set[str] = field(default_factory=set)
+
+
+def _notes_in(trial: Path) -> _Notes:
+    notes = _Notes()
+    for file in sorted([*trial.glob(f"*/{IMPORTED_FILE}"), *trial.glob(f"*/*/{IMPORTED_FILE}")]):
         with suppress(OSError, ValueError, KeyError):  # The trial has stopped that copy.
-            noted = json.loads(path.read_bytes())
-            local |= noted["local"]
-            installed |= noted["installed"]
-    if not local:
+            noted = json.loads(file.read_bytes())
+            notes.local |= noted["local"]
+            notes.installed |= noted["installed"]
+            notes.main = noted["main"]
+            notes.path += [each for each in noted["path"] if each not in notes.path]
+            notes.sites.add(noted["site"])
+            notes.written.update(noted.get("written", ()))
+            for path in noted["local"].values():
+                notes.imported[path].add(noted["site"])
+            for path in noted.get("read", ()):
+                notes.read[path].add(noted["site"])
+            for path in noted.get("listed", ()):
+                notes.listed[path].add(noted["site"])
+    if not notes.local:
         raise InvalidConfig("--send-script: the trial has noted no local code; let the script end without os._exit")
-    folder = folder_of(script)
-    paths = {module: _normal(file, folder) for module, file in local.items()}
-    main = script.resolve() if isinstance(script, Path) else paths.get("__main__", Path())
-    if not main.is_relative_to(folder):
-        raise InvalidConfig(f"--send-script: -m {script} is not in the working folder; start the trial in its folder")
-    own = [main, *sorted({path for path in paths.values() if _is_own(path, folder) and path.is_file()})]
-    files = {path.relative_to(folder).as_posix(): _as_it_ran(path, began) for path in own}
-    imports = [each for content in files.values() for each in _imports_in(content)]
-    named = {module for module, _ in imports}
-    named -= {"__main__", "__mp_main__"}
-    apart: dict[str, str] = {}
-    # Libraries generate modules in caches and temporary folders, which no import statement of the script names.
-    for module, path in sorted(paths.items()):
-        package = module.partition(".")[0]
-        if package not in named or package in apart:
-            continue
-        if not _is_own(path, folder) and (version := _installed_version(module, path)) is not None:
-            apart[package] = version
-        else:
-            _verify_found_elsewhere(module, path, folder)
-    packages = _packages(imports, installed | apart)
-    return ScriptPack(next(iter(files)), files, not isinstance(script, Path), packages, arguments)
+    return notes
 
 
-def _is_own(path: Path, folder: Path) -> bool:
-    """Hidden folders belong to tools, as `.cache` does beside a script in the home folder."""
-    return path.is_relative_to(folder) and not path.relative_to(folder).as_posix().startswith(".")
+class _Collection:
+    """Sorts the files that a trial has used into modules, those that are own by default, and the rest."""
+
+    def __init__(self, trial: Path, script: Script, began: float) -> None:
+        self._script = script
+        self._began = began
+        self._notes = _notes_in(trial)
+        self._project = Project(root_of(script))
+        self._trial = self._project.name_of(str(trial.resolve()))
+        self._written = set(filter(None, map(self._name_of, self._notes.written)))
+        self._installed = dict(self._notes.installed)
+        self._files: dict[str, bytes] = {}
+        self._imports: dict[str, list[Import]] = {}
+        self._modules: dict[str, str] = {}
+        self._own: set[str] = set()
+        self._of_some_sites: set[str] = set()
+        self._others: dict[str, str] = {}
+
+    def result(self, arguments: tuple[str, ...]) -> tuple[ScriptPack, Origin]:
+        main = self._main()
+        self._add_module(main)
+        for module, path in self._notes.local.items():
+            if module not in _MAIN and (name := self._name_of(path)):
+                self._modules[module] = name
+        if not isinstance(self._script, Path):
+            self._modules[self._notes.main] = main
+        self._sort_used()
+        self._add_named_modules()
+        # A module that an import statement names, and that only some sites have used, may be either kind.
+        doubtful = self._of_some_sites & self._files.keys()
+        self._own |= self._of_some_sites - doubtful
+        self._verify_named_modules()
+        is_module = not isinstance(self._script, Path)
+        modules = {module: name for module, name in self._modules.items() if all(map(is_plain_part, module.split(".")))}
+        sent = {module: name for module, name in modules.items() if name in self._files and name.endswith(".py")}
+        pack = ScriptPack(main, self._files, is_module, self._packages(), arguments, sent, {}, self._output_folders())
+        origin = Origin(
+            folder=str(self._project.root),
+            modules=modules,
+            doubtful=tuple(sorted(doubtful | self._project.private(self._files, unlike=main))),
+            own=tuple(sorted(self._own)),
+            written=tuple(sorted(self._written)),
+            others=self._others,
+            needs={name: tuple(sorted({one.package for one in each})) for name, each in self._imports.items()},
+        )
+        return pack, origin
+
+    def _main(self) -> str:
+        path = str(self._script.resolve()) if isinstance(self._script, Path) else self._notes.local.get("__main__", "")
+        if not (main := self._project.name_of(path)):
+            raise InvalidConfig(
+                f"--send-script: -m {self._script} is not in the working folder; start the trial in its folder"
+            )
+        return main
+
+    def _name_of(self, path: str, *, is_folder: bool = False) -> str | None:
+        """Return a path's name if it is the project's. Libraries generate modules in caches, which are hidden."""
+        name = self._project.name_of(path)
+        if name is None or (self._trial and f"{name}/".startswith(f"{self._trial}/")):
+            return None
+        folder = name if is_folder else folder_of(name)
+        return None if self._project.is_foreign(folder) else name
+
+    def _sites_by_name(self) -> tuple[dict[str, set[str]], set[str]]:
+        """Return the sites that have used each file, and the files that were only listed."""
+        sites: dict[str, set[str]] = defaultdict(set)
+        for path, users in [*self._notes.imported.items(), *self._notes.read.items()]:
+            if name := self._name_of(path):
+                sites[name] |= users
+        for mark in ROOT_MARKS:  # Libraries only ask whether these exist, which no hook sees.
+            sites[mark] |= self._notes.sites
+        only_listed = set()
+        for path, users in self._notes.listed.items():
+            if (folder := self._name_of(path, is_folder=True)) is not None:
+                names = [name for name in self._project.files_in(folder) if name not in sites]
+                only_listed.update(names)
+                sites |= dict.fromkeys(names, users)
+        return sites, only_listed
+
+    def _sort_used(self) -> None:
+        sites, only_listed = self._sites_by_name()
+        datasets = _crowded_folders([name for name in sites if not name.endswith(".py")])
+        self._own |= datasets
+        for name in sorted(sites.keys() - self._files.keys()):
+            path = self._project.root / name
+            is_module = name.endswith(".py") or name in ROOT_MARKS
+            if (not is_module and not datasets.isdisjoint(_folders_above(name))) or not path.is_file():
+                continue
+            if sites[name] != self._notes.sites and not self._is_written(name):
+                self._of_some_sites.add(name)
+            elif self._is_written(name) or (content := self._bytes(name)) is None:
+                self._own.add(name)
+            elif not is_module:
+                self._others[name] = "" if name in only_listed else hashlib.sha256(content).hexdigest()
+            elif installed_version(path) is None:
+                self._add_module(name)
+
+    def _is_written(self, name: str) -> bool:
+        """Also count a new file in a folder that the trial has made or renamed, since native writers are not seen."""
+        is_new = (self._project.root / name).stat().st_mtime >= self._began
+        return name in self._written or (is_new and not self._written.isdisjoint(_folders_above(name)))
+
+    def _bytes(self, name: str) -> bytes | None:
+        path = self._project.root / name
+        return sendable_bytes(path.resolve() if name.endswith(".py") else path, name)
+
+    def _add_module(self, name: str) -> None:
+        path = self._project.root / name
+        self._files[name] = limited_bytes(path.resolve())
+        if self._began < path.stat().st_mtime <= time.time():
+            raise InvalidConfig(f"--send-script: {path} was changed while the trial ran; finish editing it")
+        self._imports[name] = list(imports_in(self._files[name]))
+
+    def _add_named_modules(self) -> None:
+        """Add the local modules that the sent ones name, also in a branch that did not run."""
+        root = self._project.root
+        search_path = [root / name for name in map(self._project.name_of, self._notes.path) if name is not None]
+        # An editable installation may find a package without `sys.path`.
+        inits = [name for module, name in self._modules.items() if name.endswith(f"{module}/__init__.py")]
+        search_path += [(root / name).parent.parent for name in inits]
+        elsewhere = {module for module in self._notes.local if "." not in module and module not in self._modules}
+        elsewhere |= {"p2pfl", *self._installed, *sys.stdlib_module_names}
+        waiting = list(self._files)
+        while waiting:
+            importer = waiting.pop()
+            for statement in {each for each in self._imports[importer] if each.package not in elsewhere}:
+                for module, file in files_of(statement, root / importer, search_path):
+                    if not (name := self._name_of(str(file))) or self._modules.get(module, name) != name:
+                        continue
+                    if module:
+                        self._modules[module] = name
+                    if name in self._files or name in self._own:
+                        continue
+                    if self._bytes(name) is None:
+                        self._own.add(name)
+                    elif installed_version(file) is None:
+                        self._add_module(name)
+                        waiting.append(name)
+
+    def _verify_named_modules(self) -> None:
+        """Refuse a module that the sent ones name, and that is neither the project's nor installed."""
+        named = {each.package for imports in self._imports.values() for each in imports} - {*_MAIN}
+        for module, path in sorted(self._notes.local.items()):
+            package = module.partition(".")[0]
+            is_sorted = self._modules.get(module) in self._files or self._modules.get(module) in self._own
+            if package not in named or package in self._installed or is_sorted:
+                continue
+            if (version := installed_version(Path(path))) is not None:
+                self._installed[package] = version
+                continue
+            is_inside = self._project.name_of(path) is not None
+            where = "in a hidden folder or an environment" if is_inside else f"outside {self._project.root}"
+            raise InvalidConfig(
+                f"--send-script: the local module {module} is {path}, {where}; move it beside the script, start the "
+                "trial in a folder that has both, or install it as a package without -e"
+            )
+
+    def _packages(self) -> tuple[Package, ...]:
+        imports = {(each.package, each.is_optional) for imports in self._imports.values() for each in imports}
+        packages = []
+        for module in sorted(({module for module, _ in imports} & self._installed.keys()) - sys.stdlib_module_names):
+            is_optional = (module, False) not in imports
+            for version in (self._installed[module], ""):  # A package may call anything its version.
+                with suppress(ValueError):
+                    packages.append(Package(module=module, version=version, is_optional=is_optional))
+                    break
+        return tuple(packages)
+
+    def _output_folders(self) -> tuple[str, ...]:
+        """Return the folders into which the script saves without making them. A site's own are nobody's business."""
+        folders = {folder_of(name) for name in self._written if not (self._project.root / name).is_dir()}
+        expected = [each for each in folders if each and self._written.isdisjoint([each, *_folders_above(each)])]
+        common = [each for each in expected if not any(site in each for site in filter(None, self._notes.sites))]
+        existing = [each for each in common if (self._project.root / each).is_dir() and not file_fault(each, b"")]
+        return tuple(sorted(existing)[:MAX_FILES])
 
 
-def _installed_version(module: str, path: Path) -> str | None:
-    """Return the version of the package that has put a module outside site-packages, as `pip --target` does."""
-    for root in path.parents[module.count(".") :][:2]:  # The second is that of an `__init__.py`.
-        for each in distributions(path=[str(root)]):
-            # An editable installation has no RECORD of its sources.
-            if f"\n{path.relative_to(root).as_posix()}," in f"\n{each.read_text('RECORD')}":
-                return each.version
-    return None
+def _folders_above(name: str) -> Iterator[str]:
+    while name := folder_of(name):
+        yield name
 
 
-def _verify_found_elsewhere(module: str, path: Path, folder: Path) -> None:
-    """Refuse a local module that a member's Python would not find among the job's files."""
-    package = module.partition(".")[0]
-    if not path.is_relative_to(folder):
-        where = f"outside the script's folder {folder}"
-    elif not _is_own(path, folder):
-        where = "in a hidden folder"
-    elif path.relative_to(folder).parts[0].partition(".")[0] != package and is_installed(package):
-        where = "and only PYTHONPATH or an editable installation finds it there"
-    else:
-        return
-    raise InvalidConfig(
-        f"--send-script: the local module {module} is {path}, {where}; move it beside the script, or install it as a "
-        "package without -e"
-    )
-
-
-def _normal(file: str, folder: Path) -> Path:
-    """Return a module's path, below `folder` if it is there with or without following links."""
-    path = Path(os.path.normpath(file))
-    return path if path.is_relative_to(folder) else path.resolve()
-
-
-def _as_it_ran(path: Path, began: float) -> bytes:
-    content = limited_bytes(path.resolve())
-    if began < path.stat().st_mtime <= time.time():
-        raise InvalidConfig(f"--send-script: {path} was changed while the trial ran; finish editing it")
-    return content
-
-
-def _imports_in(code: bytes) -> Iterator[tuple[str, bool]]:
-    """Yield the top-level module of each import statement, and whether that stands under `try` or `if`."""
-    waiting: list[tuple[ast.AST, bool]] = []
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):  # The pack refuses such a file.
-        waiting.append((ast.parse(code), False))
-    while waiting:
-        node, is_optional = waiting.pop()
-        if isinstance(node, ast.Import):
-            yield from ((alias.name.partition(".")[0], is_optional) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            yield node.module.partition(".")[0], is_optional
-        elif not isinstance(node, ast.expr):
-            is_optional |= isinstance(node, ast.Try | ast.If)
-            waiting += [(child, is_optional) for child in ast.iter_child_nodes(node)]
-
-
-def _packages(imports: Sequence[tuple[str, bool]], installed: Mapping[str, str]) -> tuple[Package, ...]:
-    packages = []
-    for module in sorted(({module for module, _ in imports} & installed.keys()) - sys.stdlib_module_names):
-        is_optional = (module, False) not in imports
-        for version in (installed[module], ""):  # A package may call anything its version.
-            with suppress(ValueError):
-                packages.append(Package(module=module, version=version, is_optional=is_optional))
-                break
-    return tuple(packages)
+def _crowded_folders(names: Collection[str]) -> set[str]:
+    """Return the innermost folders with more files than a pack can hold, so that nobody has to read a whole dataset."""
+    counts = Counter(folder for name in names for folder in _folders_above(name))
+    crowded = {folder for folder, count in counts.items() if count > MAX_FILES}
+    return crowded - set(map(folder_of, crowded))

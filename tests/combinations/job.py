@@ -17,7 +17,7 @@ from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.script_pack import ScriptPack
 from p2pfl.node.disk import home
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.node.disk.trial_script import store_script
+from p2pfl.node.disk.trial_script import Origin, store_script
 from tests.combinations.problem import START, frame_of, make_imputer, make_model
 from tests.living import Living, make_consortium
 from tests.script.inputs.sites import list_for
@@ -61,9 +61,8 @@ def consortium_for(row, folder):
         options = [f"--set={setting}" for setting in row.settings]
         if "sent" in row:
             (folder / "trial").mkdir()
-            store_script(
-                folder / "trial", SCRIPT.parent, lambda: ScriptPack("train.py", {"train.py": SCRIPT.read_bytes()})
-            )
+            pack = ScriptPack("train.py", {"train.py": SCRIPT.read_bytes()}, own_modules={})
+            store_script(folder / "trial", pack, Origin(folder=str(SCRIPT.parent)))
             options += ["--script-from=trial", "--yes"]
         yield folders, ["propose", PROPOSER, "--start=start.safetensors", f"--rounds={row.rounds}", *options]
 

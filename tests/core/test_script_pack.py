@@ -35,12 +35,48 @@ def test_a_pack_keeps_every_byte():
         "a.",
         "a\n",
         "a\u3164",
+        "a\ufe0f",
+        "\u0301a",
         "a" * 241,
     ],
 )
 def test_a_name_cannot_leave_its_folder_or_hide(name):
     with pytest.raises(InvalidConfig, match="no plain name"):
         parse_pack(packed({name: b""}), "pack")
+
+
+@pytest.mark.parametrize("name", ["हिंदी/सूची.txt", "donne\u0301es.yaml", "cafe\u0301", ".project-root"])
+def test_a_name_may_have_combining_marks_or_mark_the_root(name):
+    assert name in parse_pack(packed({name: b""}), "pack").files
+
+
+@pytest.mark.parametrize(
+    ("declared", "refusal"),
+    [
+        ({"modules": {"os": "a.py"}}, "would replace"),
+        ({"modules": {"net": "notes.txt"}}, "no Python file"),
+        ({"modules": {"net": "/usr/lib/net.py"}}, "no Python file"),
+        ({"modules": {"../net": "a.py"}}, "no Python file"),
+        ({"modules": {"a": "src/a.py"}}, "src/random.py: would replace"),
+        ({"own_modules": {"../a.py": "a"}}, "no plain name"),
+        ({"folders": ["../out"]}, "no plain name"),
+        ({"is_module": True, "modules": {"train": "a.py"}}, "no file to start"),
+    ],
+)
+def test_a_pack_declares_only_its_own_files(declared, refusal):
+    files = dict.fromkeys(["a.py", "notes.txt", "src/a.py", "src/random.py"], b"")
+    with pytest.raises(InvalidConfig, match=refusal):
+        parse_pack(packed(files, **{"format": 2, "own_modules": {}} | declared), "pack")
+
+
+def test_the_scripts_folder_may_be_named_like_a_standard_module():
+    assert ScriptPack("code/train.py", {"code/train.py": b""}, own_modules={}).content("here")
+
+
+def test_the_refusal_of_a_large_pack_names_its_largest_file():
+    files = {"train.py": b"", "a.csv": b"a" * (MAX_BYTES // 2), "b.csv": b"b" * (MAX_BYTES // 2 + 1)}
+    with pytest.raises(InvalidConfig, match=r"the largest of these 3 is b\.csv \(8"):
+        ScriptPack("train.py", files).content("here")
 
 
 @pytest.mark.parametrize("names", [["Train.py"], ["A/x", "a/y"], ["train.py/x"], ["\u00c5", "\u212b"]])
@@ -121,7 +157,7 @@ NAMES = st.text(max_size=8) | st.lists(st.sampled_from(["a", "A", "/", ".", ".."
 )
 CONTENTS = st.binary(max_size=20) | st.text(max_size=20).map(lambda text: f"# coding: {text}".encode())
 VALUES = st.recursive(st.none() | st.integers() | NAMES, lambda inner: st.lists(inner, max_size=3), max_leaves=6)
-KEYS = st.sampled_from(["format", "main", "is_module", "files", "packages", "arguments"])
+KEYS = st.sampled_from(["format", "main", "is_module", "files", "packages", "arguments", "modules", "folders"])
 
 
 @settings(max_examples=150)

@@ -1,15 +1,21 @@
 """Writes the script that a job carries for the terminal."""
 
+import shlex
+from pathlib import Path
+
 from p2pfl.core.code_text import ShownFile
+from p2pfl.core.script_pack import import_folder
 from p2pfl.core.text import quoted
 from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.followed_commands import command_of
 from p2pfl.node.consortium.job_script import JobCode
+from p2pfl.node.consortium.other_copies import conflict
 
 LINES_AT_APPROVAL = 60
 """More would push the summary off the screen."""
 
 
-def code_lines(code: JobCode, *, whole: bool = False) -> list[str]:
+def code_lines(code: JobCode, *, whole: bool = False, against: Path | None = None) -> list[str]:
     """Return what is started, and the files; or only what differs from the script that was approved before."""
     script = code.script
     lines = [f"it starts: python {script.start}"]
@@ -17,8 +23,16 @@ def code_lines(code: JobCode, *, whole: bool = False) -> list[str]:
         lines.append(f"the trial's packages: {', '.join(map(str, script.packages))}")
     if code.arguments:
         lines.append(f"the trial's arguments, which p2pfl does not pass on: {code.arguments}")
-    files = code.files(whole=whole)
-    if code.earlier is not None and code.earlier_job is not None and not whole:
+    if script.own_modules:
+        lines.append(f"each site needs its own: {', '.join(script.own_modules)}")
+    renamed = [f"{name} as {module}" for module, name in script.modules.items() if import_folder(module, name) is None]
+    if renamed:
+        lines.append(f"it imports {', '.join(renamed)}")
+    files = code.files(whole=whole, against=against)
+    if against is not None:
+        checkout = quoted(against)
+        lines.append(f"only these lines differ from {checkout}:" if files else f"the files are those of {checkout}")
+    elif code.earlier is not None and code.earlier_job is not None and not whole:
         earlier = f"job {code.earlier_job[:8]}, which you have approved"
         if code.earlier.start != script.start:
             lines.append(f"CHANGED: {earlier}, started python {code.earlier.start}")
@@ -32,11 +46,22 @@ def _file_lines(file: ShownFile) -> list[str]:
     return [f"== {heading}", *(f"{line.mark:1}{line.number:5} | {line.text}" for line in file.lines)]
 
 
-def approval_lines(job: JobHandle) -> list[str]:
+def approval_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     """Return a short correction of an approved script itself, and how to read any script."""
     if (code := job.code()) is None:
         return []
     command = f"p2pfl code {quoted(job.consortium.file.home.path)} {job.id[:8]}"
+    warnings = _conflict_lines(job, code, dataset)
     if code.earlier is not None and len(lines := code_lines(code)) <= LINES_AT_APPROVAL:
-        return [*lines, f"to read the whole script: {command} --all"]
-    return [f"read the script before you approve: {command}"]
+        return [*lines, f"to read the whole script: {command} --all", *warnings]
+    return [f"read the script before you approve: {command}", *warnings]
+
+
+def _conflict_lines(job: JobHandle, code: JobCode, dataset: str | None) -> list[str]:
+    """Warn if a follower would not start the job's script in its working folder."""
+    words = shlex.split(command_of(job, dataset))  # cd FOLDER && COMMAND
+    starts = ("{job.script}", f"{{job.code}}/{Path(code.script.main).name}")
+    if not any(each in words for each in starts):
+        return []
+    problem = conflict(job.consortium.file, job.proposer, code.script, Path(words[1]))
+    return [f"WARNING: for p2pfl run --follow, {problem}"] if problem else []

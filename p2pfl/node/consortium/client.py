@@ -48,7 +48,7 @@ from p2pfl.node.consortium.job_objects import (
     unfinished_advice,
 )
 from p2pfl.node.consortium.job_proposal import JobRequest, propose
-from p2pfl.node.consortium.job_script import JobCode, code_of
+from p2pfl.node.consortium.job_script import JobCode, choices_of, code_of, decide
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.like_trial import names_trial, settings_like, survey_like
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
@@ -62,12 +62,12 @@ from p2pfl.node.disk.model_comparison import Comparison
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import RUN_FOLDER
+from p2pfl.node.disk.script_choices import Choices
 from p2pfl.node.disk.script_notes import Length, read_note
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.disk.trial_files import read_command
-from p2pfl.node.disk.trial_script import script_of_trial
 from p2pfl.node.jobs.kind import Checked, Family, Job, Kind, OwnJob, Summary, family_of, judgment_of, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.training.ending import model_warning
@@ -256,6 +256,7 @@ class Consortium:
         survey: bool = False,
         send_script: bool | str | os.PathLike[str] | None = None,
         with_files: Sequence[str | os.PathLike[str]] = (),
+        own_files: Sequence[str | os.PathLike[str]] = (),
         send_arguments: bool = False,
         **keys: Any,
     ) -> JobHandle:
@@ -280,7 +281,9 @@ class Consortium:
                 `JobHandle.result` then has them by the names of their lists. Its only keys are `size` and `lists`.
             send_script: True sends the code that the trial in `like` has run, and a trial's folder sends that one's.
                 None keeps the script of an earlier job in `like` or `continues`, and False drops it.
-            with_files: further files of text to send with the script, such as a configuration.
+            with_files: further files of text, or folders, to send with the script, such as a configuration.
+            own_files: files or folders of which each site has its own, such as data. Each file that the trial has
+                read, apart from modules, has to be in one of the two. A later job keeps both.
             send_arguments: whether the others are also shown the trial's arguments.
             **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
                 job on a table has record-level DP (DP-SGD) at `epsilon=3`; give another number, or `epsilon="none"`.
@@ -300,7 +303,13 @@ class Consortium:
         length = None
         command = None
         trial = Path(like) if isinstance(like, os.PathLike) or (isinstance(like, str) and names_trial(like)) else None
-        script = _script_to_send(trial, with_files, tell, send=send_script, send_arguments=send_arguments)
+        earlier = continues.id if isinstance(continues, JobHandle) else continues
+        like = like.id if isinstance(like, JobHandle) else like
+        follows = earlier if trial is not None or like is None else str(like)
+        paths = (_paths(with_files), _paths(own_files))
+        script, script_choices = _script_to_send(
+            self.file, trial, follows, paths, tell, send=send_script, send_arguments=send_arguments
+        )
         if trial is not None:
             if isinstance(job, str | os.PathLike):
                 raise InvalidConfig(f"--like {like} takes the place of {job}; remove one, and give changes with --set")
@@ -317,7 +326,6 @@ class Consortium:
         elif survey:
             raise InvalidConfig("--survey takes the names of its lists from a trial; add --like and the trial's folder")
         common, of_kind, folder_of_files = _job_settings(job, settings or {}, arguments)
-        earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = JobRequest(
             values=of_kind,
             beside=folder_of_files,
@@ -326,34 +334,41 @@ class Consortium:
             length=length,
             command=command,
             script=script,
+            script_choices=script_choices,
             options=options or {},
             **dict(common),
         )
         if like is not None:
-            original = self.file.find(like.id if isinstance(like, JobHandle) else str(like))
+            original = self.file.find(str(like))
             if "kind" in common.model_fields_set and common.kind != proposal_of(original).kind:
                 raise InvalidConfig("--like keeps the kind of job; remove it, or kind")
             request = _request_like(self.file, original, request)
         return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or confirm_without_asking(tell)))
 
 
+def _paths(given: Sequence[str | os.PathLike[str]]) -> list[Path]:
+    return [Path(each) for each in ([given] if isinstance(given, str | os.PathLike) else given)]
+
+
 def _script_to_send(
+    file: LedgerFile,
     trial: Path | None,
-    further: Sequence[str | os.PathLike[str]],
+    earlier: str | None,
+    with_and_own: tuple[list[Path], list[Path]],
     tell: Tell,
     *,
     send: bool | str | os.PathLike[str] | None,
     send_arguments: bool,
-) -> ScriptPack | Literal[False] | None:
-    """Return `JobRequest.script` for the arguments of `Consortium.propose`."""
+) -> tuple[ScriptPack | Literal[False] | None, Choices | None]:
+    """Return `JobRequest.script` and `script_choices` for the arguments of `Consortium.propose`."""
     if send is None or send is False:
-        if further or send_arguments:
-            raise InvalidConfig("--with and --send-arguments go with a trial's script; add --send-script")
-        return send
+        if any(with_and_own) or send_arguments:
+            raise InvalidConfig("--with, --own and --send-arguments go with a trial's script; add --send-script")
+        return send, None if send is False or earlier is None else choices_of(file, earlier)
     if (source := trial if send is True else Path(send)) is None:
         raise InvalidConfig("--send-script needs the trial that has run it; name that with --script-from TRIAL")
-    paths = [further] if isinstance(further, str | os.PathLike) else further
-    return script_of_trial(source, [Path(each) for each in paths], tell, with_arguments=send_arguments)
+    decision = decide(file, source, earlier, *with_and_own)
+    return decision.pack(tell, with_arguments=send_arguments), decision.choices
 
 
 def _write_audit_file(path: Path, text: bytes) -> Path:
@@ -433,7 +448,8 @@ class JobHandle:
         """Return the script that the job carries, to read, compare or write out; None if it carries none.
 
         `script.files` has each file's bytes by its name, `files()` the lines that differ from the script that this
-        member last approved from the proposer, and `write(folder)` writes the files out. Nothing of it is run.
+        member last approved from the proposer, `files(against=folder)` those that differ from a checkout, and
+        `write(folder)` writes the files out. Nothing of it is run.
 
         Raises:
             InvalidConfig: it has not arrived, has changed, or is refused.

@@ -37,6 +37,7 @@ from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.consortium.script_length import earlier_length
 from p2pfl.node.consortium.script_runs import blocking_jobs
 from p2pfl.node.disk.run_files import JOBS_FOLDER
+from p2pfl.node.disk.script_choices import Choices
 from p2pfl.node.disk.script_notes import Length, write_note
 from p2pfl.node.disk.store import KEY_MODE, link, make_folder, sync_folder, write_atomic
 from p2pfl.node.disk.trial_files import TrialCommand, write_command
@@ -67,6 +68,7 @@ class JobRequest:
         length: that of the proposer's script in a trial. It stays with the proposer.
         command: that of the trial from which a survey is proposed. It stays with the proposer, too.
         script: the code to send; None for that of `like` or `continues`, if any; False for none.
+        script_choices: what the proposer has said of that code's files. It stays with the proposer.
     """
 
     kind: str
@@ -84,6 +86,7 @@ class JobRequest:
     length: Length | None = None
     command: TrialCommand | None = None
     script: ScriptPack | Literal[False] | None = None
+    script_choices: Choices | None = None
 
 
 def propose(
@@ -180,6 +183,8 @@ def _keep_choices(file: LedgerFile, request: JobRequest, job: Job[Any], drafts: 
     command = JobFolder(job.folder).command  # `confirm` may have allowed one, and has seen only the first job.
     for each in map(JobFolder, drafts):
         each.keep_options(request.options)
+        if request.script_choices is not None:
+            request.script_choices.write(each.path)
         if command:
             each.allow_command(command)
         if reads_own_data(file, job, request.dataset):

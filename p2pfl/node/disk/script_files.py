@@ -4,12 +4,13 @@ import hashlib
 import os
 import shutil
 import tempfile
+from contextlib import suppress
 from importlib.machinery import all_suffixes
 from importlib.util import find_spec
 from pathlib import Path, PurePosixPath
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.script_pack import MAX_BYTES, Package, ScriptPack, parse_pack
+from p2pfl.core.script_pack import MAX_BYTES, Package, ScriptPack, file_fault, parse_pack
 from p2pfl.core.text import quoted
 from p2pfl.node.disk.store import store_failed, write_atomic
 
@@ -26,6 +27,14 @@ def limited_bytes(path: Path) -> bytes:
             return file.read(MAX_BYTES + 1)
     except OSError as error:
         raise InvalidConfig(f"{path}: cannot be read: {error.strerror}") from error
+
+
+def sendable_bytes(path: Path, name: str) -> bytes | None:
+    """Return a file's content; None if no pack can hold it under this name."""
+    with suppress(InvalidConfig, OSError):
+        if path.stat().st_size <= MAX_BYTES and not file_fault(name, content := limited_bytes(path)):
+            return content
+    return None
 
 
 def read_pack(path: Path, sha256: str) -> ScriptPack:

@@ -46,7 +46,11 @@ def script_facts(job: Job[Any]) -> Iterator[Fact]:
         pack = script_of(job)
     except InvalidConfig:  # An approval refuses such a job, and says why.
         pack = None
-    names = [SCRIPT_FILE] if pack is None else list(pack.files)
-    listed = ", ".join(names[:_NAMED_FILES]) + (f", … ({len(names)})" if names[_NAMED_FILES:] else "")
+    listed = _listed([SCRIPT_FILE] if pack is None else list(pack.files))
+    own = f"; each site needs its own: {_listed(list(pack.own_modules))}" if pack and pack.own_modules else ""
     runs = f"{job.proposer}'s script runs with your rights, and can read your key"
-    yield Fact("code", "code", f"{runs}; read it first: {listed} (SHA-256 {job.charter.script.sha256})", True)
+    yield Fact("code", "code", f"{runs}; read it first: {listed} (SHA-256 {job.charter.script.sha256}){own}", True)
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:_NAMED_FILES]) + (f", … ({len(names)})" if names[_NAMED_FILES:] else "")

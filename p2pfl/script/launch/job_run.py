@@ -24,7 +24,7 @@ from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
 from p2pfl.node.disk.script_life import forget_script, launching, note_end
 from p2pfl.node.disk.script_seed import seed_for
 from p2pfl.script.arguments import filled
-from p2pfl.script.launch.carried import start_of
+from p2pfl.script.launch.carried import Start, start_of
 from p2pfl.script.launch.child_process import CannotStart, call
 from p2pfl.script.launch.result_file import complete_output
 from p2pfl.script.member_seed import SEED
@@ -145,16 +145,17 @@ def run_job(
         return False
 
     charter = job.terms().charter
-    script, code, of_code = start_of(job, script, arguments)
+    start = start_of(job, script, arguments)
+    script = start.script
     output = output or output_of(job)
     place = f", {charter.series.number} of {charter.series.size}" if charter.series else ""
     values = f": {parameters_text(charter.parameters)}" if charter.parameters else ""
     tell(f"job {job.id[:8]}{place}{values}; its output folder is {os.path.relpath(output)}")
-    words, environment = filled(arguments, charter.parameters or {}, output, code)
-    environment |= of_code | {FOLDER: str(config.absolute()), JOB: job.id}
+    words, environment = filled(arguments, charter.parameters or {}, output, start.code)
+    environment |= start.environment | {FOLDER: str(config.absolute()), JOB: job.id}
     environment |= {OUTPUT: str(output), SERIES_OUTPUT: str(output)}
     folder = JobFolder.of(job.consortium.file.home, job.id).path
-    with launching(folder):
+    with start.with_files(), launching(folder):
         if script is None:
             ended = _run_command(words, environment, must_stop)
         else:
@@ -170,6 +171,13 @@ def run_job(
     if error:
         sys.stderr.write(f"error: {error}\n")
     return Exit(1, error, result) if error else ended._replace(result=result)
+
+
+def run_with_files(start: Start[Script], words: Sequence[str], environment: dict[str, str]) -> int:
+    """Run a carried script, and return its exit code. This process stays, to take the job's files away afterwards."""
+    with start.with_files():
+        code = _run_script(command_for(start.script, words), environment, lambda: False).code or 0
+    return code if code >= 0 else 128 - code
 
 
 def _run_script(command: list[str], of_job: dict[str, str], must_stop: Callable[[], bool]) -> Exit:

@@ -47,6 +47,7 @@ _UNSEEN_LATER = frozenset((".h5", ".safetensors"))
 _TAGGER_PRIORITY = -2718
 """Before torch's own taggers, which end the search. It must differ from all others."""
 _OF_DOWNLOADS = frozenset(("urllib.Request", "socket.getaddrinfo"))
+_OF_READING = frozenset(("open", "os.listdir", "os.scandir"))
 _NOTED = "p2pfl has noted this call"
 
 _watches: dict[int, WrittenFiles] = {}
@@ -202,6 +203,18 @@ def report_to_launcher(role: Role) -> None:
     _reports.append(partial(report, "wrote"))
     if role.site:
         _audits.append(audit)
+    listen()
+
+
+def subscribe(audit: Callable[[str, tuple[Any, ...]], None], wrote: Callable[[Path], None]) -> None:
+    """Pass on the audit events by which the script opens files or lists folders, and each path that it changes."""
+
+    def audit_script(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _OF_READING and not _is_own_read.get():
+            audit(event, arguments)
+
+    _audits.append(audit_script)
+    _reports.append(wrote)
     listen()
 
 

@@ -38,7 +38,7 @@ def make_model():
     torch.nn.init.zeros_(model.weight)
     return model
 """
-ARGUMENTS = ("--", "{job.code}/rate.toml", "data.txt")
+ARGUMENTS = ("--", "rate.toml", "data.txt")
 P2PFL = (sys.executable, "-m", "p2pfl")
 
 
@@ -54,7 +54,7 @@ def test_a_carried_script_is_approved_run_corrected_and_guarded(tmp_path):
     def propose(trial, *options):
         words = ["run", "train.py", "--peers", "3", "--rounds", "2", "--run", trial, *ARGUMENTS]
         assert "--send-script" in subprocess.check_output([*P2PFL, *words], cwd=source, text=True)
-        options += ("--with", source / "rate.toml", "--set", "training.clip_norm=0", "--set", "hints=false", "--yes")
+        options += ("--set", "training.clip_norm=0", "--set", "hints=false", "--yes")
         output("propose", *map(str, (homes["bank-a"], *options)))
         return next(job for job in living["bank-a"].jobs() if job.state.is_open)
 
@@ -80,7 +80,8 @@ def test_a_carried_script_is_approved_run_corrected_and_guarded(tmp_path):
 
     with Living(homes) as living:
         living.start()
-        first = propose("one", "--like", source / "one", "--send-script")
+        choices = ("--with", source / "rate.toml", "--own", source / "data.txt")
+        first = propose("one", "--like", source / "one", "--send-script", *choices)
         assert list(first.code().script.files) == ["train.py", "nets/small.py", "rate.toml"]
         assert [each.module for each in first.code().script.packages] == ["safetensors", "torch"]
         for name in ("bank-b", "bank-c"):

@@ -2,11 +2,9 @@
 
 import hashlib
 import io
-import json
 import os
 import re
 import sys
-import time
 import zipfile
 from pathlib import Path
 from unittest.mock import Mock
@@ -20,13 +18,10 @@ from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.followed_commands import following
 from p2pfl.node.consortium.peer_state import PeerState
 from p2pfl.node.disk.inputs_file import write_trial_lists
-from p2pfl.node.disk.trial_script import script_of_trial, store_script
+from p2pfl.node.disk.trial_script import Origin, store_script
 from p2pfl.node.monitoring.advice import script_step
 from p2pfl.script.launch import follow, job_run
-from p2pfl.script.role import CODE
-from p2pfl.script.runner import JOB_SCRIPT, _verify_exists, command_for
-from p2pfl.script.trial.imported import IMPORTED_FILE
-from p2pfl.trial.code import store_code
+from p2pfl.script.runner import JOB_SCRIPT, command_for
 from p2pfl.web import mere_proposer
 from p2pfl.web.outcomes import of_training
 from p2pfl.web.visit import NotAllowed
@@ -56,7 +51,9 @@ def started(monkeypatch):
 
 
 def with_code(trial, files, **values):
-    store_script(trial, trial.parent, lambda: ScriptPack("train.py", files, arguments=("--key", "secret"), **values))
+    """Give a trial a pack like those of 0.12.0, which run in the job's folder. `test_sent_files.py` has the others."""
+    pack = ScriptPack("train.py", files, arguments=("--key", "secret"), **values)
+    store_script(trial, pack, Origin(folder=str(trial.parent)))
     return trial
 
 
@@ -88,10 +85,10 @@ def test_the_proposer_confirms_the_files_and_chooses_to_send_its_arguments(banks
     assert propose(banks, like=trial, send_script=True, send_arguments=True).code().arguments == "--key secret"
 
 
-def test_a_link_is_not_sent(trial):
+def test_a_link_is_not_sent(banks, trial):
     Path("a.yaml").symlink_to(trial / "job.toml")
     with pytest.raises(InvalidConfig, match="no regular file"):
-        script_of_trial(trial, [Path("a.yaml")], print, with_arguments=False)
+        propose(banks, like=trial, send_script=True, with_files=["a.yaml"])
 
 
 def test_later_jobs_keep_replace_or_drop_the_script(banks, trial):
@@ -239,17 +236,6 @@ def test_a_follower_without_a_script_starts_each_jobs_own(banks, trial, p2pfl, m
     assert "carries no script" in plain.passed_over
 
 
-def test_a_carried_module_cannot_start_an_installed_one(tmp_path, monkeypatch):
-    monkeypatch.setenv(CODE, str(tmp_path))
-    monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "pygments").mkdir()
-    for name in ("pygments/cmdline.py", "own_module.py"):
-        (tmp_path / name).touch()
-    _verify_exists("own_module")
-    with pytest.raises(InvalidConfig, match="an installed module has the name"):
-        _verify_exists("pygments.cmdline")
-
-
 @pytest.mark.parametrize(("language", "compared"), [("en", "Only these lines differ"), ("zh", "只有以下几行不同")])
 def test_the_page_shows_the_script_as_text_and_then_its_correction(banks, trial, language, compared):
     hostile = {"a.html": "<script>\u202e".encode()}
@@ -276,45 +262,3 @@ def test_a_mere_proposer_cannot_propose_a_script(banks, trial, monkeypatch):
     monkeypatch.setattr(mere_proposer, "judgment_of", lambda _: Judgment(Verdict.TOTALS, ""))
     with pytest.raises(NotAllowed, match="carries a script"):
         banks["bank-a"].propose(like=trial, send_script=True, confirm=mere_proposer.verify_job)
-
-
-def collected(folder, files, began=None):
-    """Return the code of a trial whose copy has imported these files. The script is in `own`."""
-    for name, text in files.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(text)
-    local = {Path(name).stem: str(folder / name) for name in files}
-    (folder / "own" / IMPORTED_FILE).write_text(json.dumps({"local": local, "installed": {"a": "1", "b": "", "c": ""}}))
-    store_code(folder, folder / "own/train.py", [], began or time.time())
-    return script_of_trial(folder, [], print, with_arguments=False)
-
-
-def test_a_trial_stores_its_own_modules_and_the_packages_that_they_name(tmp_path):
-    of_libraries = {"generated.py": "", "own/.cache/hubconf.py": ""}
-    pack = collected(tmp_path, {"own/train.py": "import a.x, net", "own/net.py": "if 1: import b"} | of_libraries)
-    assert list(pack.files) == ["train.py", "net.py"]
-    assert pack.packages == (Package(module="a", version="1"), Package(module="b", is_optional=True))
-
-
-@pytest.mark.parametrize(
-    ("folder", "where"), [(".", "outside the script's folder"), ("own/src", "only PYTHONPATH"), ("own/.src", "hidden")]
-)
-def test_a_module_that_members_would_not_find_is_named(tmp_path, monkeypatch, folder, where):
-    monkeypatch.syspath_prepend(tmp_path / folder)
-    with pytest.raises(InvalidConfig, match=f"the local module own_tools is .*{where}"):
-        collected(tmp_path, {"own/train.py": "import own_tools", f"{folder}/own_tools.py": ""})
-
-
-def test_a_package_that_pip_put_outside_site_packages_is_named_and_not_sent(tmp_path):
-    (record := tmp_path / "site/tools-2.0.dist-info").mkdir(parents=True)
-    (record / "METADATA").write_text("Name: tools\nVersion: 2.0\n")
-    (record / "RECORD").write_text("tools.py,,\n")
-    pack = collected(tmp_path, {"own/train.py": "import tools", "site/tools.py": ""})
-    assert (list(pack.files), pack.packages) == (["train.py"], (Package(module="tools", version="2.0"),))
-    with pytest.raises(InvalidConfig, match="the local module ools is"):
-        collected(tmp_path, {"own/train.py": "import ools", "site/ools.py": ""})
-
-
-def test_a_file_that_was_edited_during_the_trial_is_not_sent(tmp_path):
-    with pytest.raises(InvalidConfig, match="changed while the trial ran"):
-        collected(tmp_path, {"own/train.py": ""}, began=1)

@@ -1,14 +1,14 @@
 """A proposal's terms can arrive before its code, and its proposer decides how long before."""
 
 from p2pfl.core.script_pack import SCRIPT_FILE, ScriptPack
-from p2pfl.node.disk.trial_script import store_script
+from p2pfl.node.disk.trial_script import Origin, store_script
 from tests.node.consortium.sharing import trial_in
 from tests.web.browser import Browser
 
 
 def test_the_page_offers_an_approval_only_beside_the_code(banks, tmp_path):
     trial = trial_in(tmp_path)
-    store_script(trial, tmp_path, lambda: ScriptPack("train.py", {"train.py": b"fit = print\n"}))
+    store_script(trial, ScriptPack("train.py", {"train.py": b"fit = print\n"}), Origin(folder=str(tmp_path)))
     job = banks["bank-a"].propose(like=trial, send_script=True, tell=print)
     banks.carry()
     path = banks["bank-b"].job(job.id).terms().files / SCRIPT_FILE

@@ -1,0 +1,209 @@
+"""Which files of a trial a job sends, and which each site has for itself."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.script_pack import SCRIPT_FILE, Package
+from p2pfl.node.disk.script_choices import Choices, Decision
+from p2pfl.script.trial.imported import IMPORTED_FILE
+from p2pfl.trial import code
+from tests.node.consortium.sent_project import note, tried, write
+from tests.node.consortium.sharing import finish, trial_in
+
+
+@pytest.fixture(autouse=True)
+def trial(tmp_path, monkeypatch):
+    monkeypatch.setattr("importlib.metadata.packages_distributions", dict)  # It takes over a second.
+    write({"project/train.py": ""}, tmp_path)
+    monkeypatch.chdir(tmp_path / "project")
+    return trial_in(tmp_path)
+
+
+def decided(trial, sent=(), own=()):
+    decision = Decision(trial)
+    decision.choose(Choices(), [*map(Path, sent)], [*map(Path, own)])
+    return decision
+
+
+def pack_of(trial, sent=(), own=()):
+    return decided(trial, sent, own).pack(print, with_arguments=False)
+
+
+COPY = """
+import sys
+from p2pfl.script.role import Role
+from p2pfl.script.mistakes.written_files import entries_in
+from p2pfl.script.trial.imported import note_at_exit
+note_at_exit(Role(sys.argv[1], "centralized", 0, 3, None, 0, 0))
+sys.path.insert(0, ".")
+import glob, importlib.metadata, pathlib, net
+list(importlib.metadata.distributions(path=["."]))
+entries_in({pathlib.Path.cwd(): 1})
+glob.glob("models/*.py")
+pathlib.Path("models/../a.yaml").read_text()
+open("out.txt", "w").close()
+"""
+
+
+def test_a_copy_notes_what_the_script_uses_but_not_what_python_and_p2pfl_look_at(trial):
+    write({"net.py": "", "a.yaml": "", "models/b.py": ""})
+    (trial / "centralized").mkdir()
+    subprocess.run([sys.executable, "-c", COPY, trial], check=True)
+    noted = json.loads((trial / "centralized" / IMPORTED_FILE).read_text())
+    assert noted["local"]["net"] == str(Path.cwd() / "net.py")
+    used = {use: [Path(path).name for path in noted[use]] for use in ("read", "listed", "written")}
+    assert used == {"read": ["a.yaml"], "listed": ["models"], "written": ["out.txt"]}
+
+
+def test_a_trial_stores_its_own_modules_and_the_packages_that_they_name(trial):
+    write({"train.py": "import a.x, net", "net.py": "if 1: import b", "../generated.py": "", ".cache/hubconf.py": ""})
+    modules = {"net": "net.py", "generated": "../generated.py", "hubconf": ".cache/hubconf.py"}
+    pack = pack_of(tried(trial, modules, installed={"a": "1", "b": "", "c": ""}))
+    assert list(pack.files) == ["train.py", "net.py"]
+    assert pack.packages == (Package(module="a", version="1"), Package(module="b", is_optional=True))
+
+
+def test_modules_of_a_branch_that_did_not_run_are_sent(trial):
+    write({"src/train.py": "if 0: from readers import sql", "src/readers/sql.py": "from . import pool"})
+    write({"src/readers/pool.py": "", "src/readers/unused.py": ""})
+    pack = pack_of(tried(trial, script="src/train.py"))
+    assert list(pack.files) == ["src/train.py", "src/readers/sql.py", "src/readers/pool.py"]
+    assert (pack.modules, pack.namespaces) == ({"readers.sql": "src/readers/sql.py"}, {"readers": "src/readers"})
+
+
+@pytest.mark.parametrize(("folder", "where"), [("..", "outside"), (".src", "hidden")])
+def test_a_module_that_members_would_not_find_is_named(trial, folder, where):
+    write({"train.py": "import own_tools", f"{folder}/own_tools.py": ""})
+    with pytest.raises(InvalidConfig, match=f"the local module own_tools is .*{where}"):
+        pack_of(tried(trial, {"own_tools": Path(folder, "own_tools.py").resolve()}))
+
+
+def test_a_package_that_pip_put_outside_site_packages_is_named_and_not_sent(trial):
+    write({"METADATA": "Name: tools\nVersion: 2.0\n", "RECORD": "tools.py,,\n"}, "site/tools-2.0.dist-info")
+    write({"train.py": "import tools", "site/tools.py": ""})
+    pack = pack_of(tried(trial, {"tools": "site/tools.py"}))
+    assert (list(pack.files), pack.packages) == (["train.py"], (Package(module="tools", version="2.0"),))
+
+
+def test_a_file_that_was_edited_during_or_after_the_trial_is_not_sent(trial):
+    with pytest.raises(InvalidConfig, match="changed while the trial ran"):
+        pack_of(tried(trial, began=1))
+    assert "changed while the trial ran" in code.sending_lines(trial)[0]
+    write({"a.yaml": "rate: 1"})
+    tried(trial, read=["a.yaml"])
+    write({"a.yaml": "rate: 2"})
+    with pytest.raises(InvalidConfig, match="changed since the trial read it"):
+        pack_of(trial, ["a.yaml"])
+
+
+def test_a_proposal_is_refused_while_a_file_is_undecided(banks, trial, p2pfl):
+    write({"conf/a.yaml": "", "conf/vocabulary.txt": "", "models/b.py": "", "models/notes.md": "", "rows.csv": ""})
+    tried(trial, read=["conf/a.yaml", "rows.csv"], listed=["models"])
+    assert code.sending_lines(trial)[-1].endswith("conf/a.yaml, models/notes.md, rows.csv")
+    with pytest.raises(
+        InvalidConfig, match=r"used conf/a.yaml, models/notes.md, rows.csv,.*send models/b.py, train.py"
+    ):
+        banks["bank-a"].propose(like=trial, send_script=True)
+    command = ("propose", banks.folders["bank-a"], "--like", trial, "--send-script", "--yes", "--with", "conf/a.yaml")
+    assert "has used models/notes.md," in p2pfl(*command, "--own", "rows.csv", code=2)
+    assert not banks["bank-a"].jobs()
+    said = p2pfl(*command, "--own", "rows.csv", "--with", "models")
+    assert "and not sent: rows.csv" in said
+    assert "a library may have: conf/vocabulary.txt" in said
+    [job] = banks["bank-a"].jobs()
+    assert job.code().script.files.keys() == {"train.py", "conf/a.yaml", "models/b.py", "models/notes.md"}
+    assert not any(b"rows.csv" in path.read_bytes() for path in job.terms().files.iterdir())
+
+
+def test_what_is_written_or_read_by_some_sites_or_no_text_is_each_sites_own(trial):
+    write({"cache.json": "", "data/north.csv": "", "data/south.csv": "", "data/x.npz": b"\0", ".env": ""})
+    write({"north.py": "", "made.py": ""})
+    common = {"listed": ["data"], "written": ["cache.json", "made.py"]}
+    note(trial, {"north": "north.py"}, site="north", read=["data/north.csv", "cache.json", ".env"], **common)
+    tried(trial, {"made": "made.py"}, site="south", read=["data/south.csv", "cache.json", ".env"], **common)
+    pack = pack_of(trial, ["."])
+    assert (list(pack.files), pack.own_modules) == (["train.py"], {"made.py": "made", "north.py": "north"})
+    assert "data/north.csv" in pack_of(trial, ["data/north.csv"]).files
+
+
+def test_a_named_module_that_only_some_sites_import_is_undecided(trial):
+    write({"train.py": "if 0: import north", "north.py": ""})
+    note(trial, {"north": "north.py"}, site="north")
+    assert decided(tried(trial, site="south"), ["."]).undecided == {"north.py"}
+
+
+def test_a_job_names_the_folders_that_its_script_expects_but_none_of_data(trial):
+    write(dict.fromkeys(written := ["saved/a.pt", "made/a.pt", "cohort/cache.npz"], ""))
+    write({"cohort/rows.npz": b"\0"})
+    assert pack_of(tried(trial, read=["cohort/rows.npz"], written=[*written, "made"])).folders == ("saved",)
+
+
+def test_a_large_dataset_is_own_as_a_folder(trial, monkeypatch):
+    monkeypatch.setattr(code, "MAX_FILES", 2)
+    write(dict.fromkeys(["data/a/1.txt", "data/a/2.txt", "data/b/1.txt"], ""))
+    decision = decided(tried(trial, listed=["data/a", "data/b"]), ["."])
+    assert (list(decision.sent), decision.own, decision.undecided) == (["train.py"], {"data"}, set())
+
+
+@pytest.mark.parametrize("kept_by", ["mode", "gitignore", "repository"])
+def test_a_private_module_is_sent_only_if_it_is_named_itself(trial, kept_by):
+    write({"train.py": "import keys", "keys.py": "import vault", "keys.txt": ""})
+    if kept_by == "mode":
+        Path("keys.py").chmod(0o600)
+        Path("keys.txt").chmod(0o600)
+    elif kept_by == "gitignore":
+        write({".gitignore": "keys.*"})
+    else:
+        subprocess.run(["git", "init", "-q", ".."], check=True)  # noqa: S607
+        write({"../.git/info/exclude": "keys.*"})
+    tried(trial, {"keys": "keys.py"}, installed={"vault": "1"})
+    with pytest.raises(InvalidConfig, match=r"has used keys\.py,"):
+        pack_of(trial, ["."])
+    assert "keys.py" in pack_of(trial, ["keys.py"]).files
+    pack = pack_of(trial, ["."], ["keys.py"])
+    assert (list(pack.files), pack.own_modules, pack.packages) == (["train.py"], {"keys.py": "keys"}, ())
+
+
+def test_a_module_is_not_private_if_the_script_is_like_it(trial):
+    write({"net.py": "", ".gitignore": "*.py"})
+    assert "net.py" in pack_of(tried(trial, {"net": "net.py"})).files
+
+
+def test_the_longer_path_wins_and_a_folder_leaves_out_members_and_environments(trial):
+    write(dict.fromkeys(["a/x.txt", "a/b/y.txt", "a/b/z.txt", "m/peer.toml", "env/pyvenv.cfg", ".git/config"], ""))
+    pack = pack_of(tried(trial, read=["a/b/y.txt"]), [".", "a/b/z.txt"], ["a/b"])
+    assert pack.files.keys() == {"train.py", "a/x.txt", "a/b/z.txt"}
+
+
+def test_a_later_job_keeps_the_choices_but_a_new_file_is_undecided(banks, trial):
+    write({"conf/a.yaml": "", "rows.csv": "", "site_a.py": ""})
+    tried(trial, {"site_a": "site_a.py"}, read=["conf/a.yaml", "rows.csv"])
+    choices = {"with_files": ["conf"], "own_files": ["rows.csv", "site_a.py"]}
+    first = banks["bank-a"].propose(like=trial, send_script=True, **choices)
+    banks.carry()
+    finish(banks, first)
+    write({"train.py": "rate = 2"})
+    tried(trial, {"site_a": "site_a.py"}, read=["conf/a.yaml", "rows.csv"])
+    for earlier in ({"continues": first}, {"like": first}, {"like": trial}):
+        job = banks["bank-a"].propose(**earlier, send_script=trial)
+        assert job.code().script.files == {"train.py": b"rate = 2", "conf/a.yaml": b""}
+        job.withdraw()
+    write({"conf/b.yaml": ""})
+    tried(trial, read=["conf/b.yaml"])
+    with pytest.raises(InvalidConfig, match=r"has used conf/b\.yaml,"):
+        banks["bank-a"].propose(continues=first, send_script=trial)
+
+
+def test_another_members_job_does_not_choose_what_leaves_this_one(banks, trial):
+    write({"rows.csv": ""})
+    first = banks["bank-a"].propose(like=tried(trial, read=["rows.csv"]), send_script=True, with_files=["rows.csv"])
+    banks.carry()
+    finish(banks, first)
+    assert SCRIPT_FILE in first.terms().proposal.files
+    with pytest.raises(InvalidConfig, match=r"has used rows\.csv,"):
+        banks["bank-b"].propose(continues=first.id, send_script=trial)
