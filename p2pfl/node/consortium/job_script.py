@@ -120,7 +120,7 @@ def decide(
 ) -> Decision:
     """Decide about a trial's files, beginning with the choices of the `earlier` job. Raises as `Decision.choose`.
 
-    Without any, they are those of the last job that this member has proposed from the same project, and not withdrawn.
+    Without any, they are those of the last job that this member has proposed with the same script, and not withdrawn.
     """
     decision = Decision(trial)
     kept = None if earlier is None else choices_of(file, earlier)

@@ -81,9 +81,8 @@ class Decision:
         self._own_by_default = frozenset((*self._origin.own, *self._origin.written))
 
     def is_about(self, choices: Choices) -> bool:
-        """Return whether earlier choices are those for this project."""
-        is_same_script = Path(choices.folder, choices.main) == self._project.root / self._pack.main
-        return is_same_script or choices.folder == self._origin.folder
+        """Return whether earlier choices are those for this script."""
+        return Path(choices.folder, choices.main) == self._project.root / self._pack.main
 
     def choose(self, kept: Choices, with_paths: Sequence[Path], own_paths: Sequence[Path]) -> None:
         """Apply an earlier job's choices, and then the options. Among those, the longer path wins.
@@ -91,14 +90,15 @@ class Decision:
         Raises:
             InvalidConfig: a path does not exist or is in both options, or a file cannot be sent as the trial read it.
         """
-        own = {self._name_in_option("--own", path) for path in own_paths}
+        dropped = {path.resolve() for path in own_paths} & {Path(each).resolve() for each in kept.outside}
+        own = {self._name_in_option("--own", path) for path in own_paths if path.resolve() not in dropped}
         sent = {self._name_in_option("--with", path) for path in with_paths if not self._note_if_outside(path)}
         if both := own & sent:
             raise InvalidConfig(f"{self._path(min(both))} is in --with and in --own; remove one")
         if self._pack.main in own:
             raise InvalidConfig(f"--own {self._path(self._pack.main)}: is the script itself; remove that option")
         for path in map(Path, kept.outside):
-            if path.is_file():
+            if path.is_file() and path.resolve() not in dropped:
                 self._outside.setdefault(self._beside_script(path), path)
         earlier = {name: choice for name, choice in self._rebased(kept).items() if not _is_covered(name, own)}
         for name in sorted(earlier, key=len):
@@ -112,7 +112,8 @@ class Decision:
                 self._chosen = {each: choice for each, choice in self._chosen.items() if not is_within(each, name)}
                 self._chosen[name] = "own"
             elif (self._project.root / name).is_dir():
-                self._choose_with_folder(self._files_below(name))
+                own_below = {each for each in self._own_paths() if is_within(each, name)}
+                self._choose_with_folder([each for each in self._files_below(name) if not _is_covered(each, own_below)])
             else:
                 self._chosen[name] = "with"
         self._apply()
@@ -127,10 +128,12 @@ class Decision:
         for line in self._lines_on_the_rest():
             tell(line)
         if self.undecided:
+            private = self._project.private(self.undecided) | (self.undecided & {*self._origin.doubtful})
+            itself = f" No folder in --with includes {self.listed(private)}." if private else ""
             raise InvalidConfig(
                 f"--send-script: the trial has used {self.listed(self.undecided)}, which may hold data or a password; "
                 "send each file or folder to all who are invited with --with PATH, or let each site have its own with "
-                f"--own PATH. So far, the job would send {self.listed(self.sent)}"
+                f"--own PATH.{itself} So far, the job would send {self.listed(self.sent)}"
             )
         for name, content in self._pack.files.items():
             with suppress(InvalidConfig):  # The trial may come from another machine.

@@ -162,7 +162,7 @@ def test_a_private_module_is_sent_only_if_it_is_named_itself(trial, kept_by):
         subprocess.run(["git", "init", "-q", ".."], check=True)  # noqa: S607
         write({"../.git/info/exclude": "keys.*"})
     tried(trial, {"keys": "keys.py"}, installed={"vault": "1"})
-    with pytest.raises(InvalidConfig, match=r"has used keys\.py,"):
+    with pytest.raises(InvalidConfig, match=r"has used keys\.py,.*No folder in --with includes keys\.py"):
         pack_of(trial, ["."])
     assert "keys.py" in pack_of(trial, ["keys.py"]).files
     pack = pack_of(trial, ["."], ["keys.py"])
@@ -197,6 +197,15 @@ def test_a_later_job_keeps_the_choices_but_a_new_file_is_undecided(banks, trial)
     tried(trial, read=["conf/b.yaml"])
     with pytest.raises(InvalidConfig, match=r"has used conf/b\.yaml,"):
         banks["bank-a"].propose(continues=first, send_script=trial)
+
+
+def test_a_folder_in_a_later_job_does_not_include_what_was_own(trial):
+    write({"data/rows.csv": "", "../a.yaml": ""})
+    earlier = decided(tried(trial, read=["data/rows.csv"]), ["../a.yaml"], ["data"])
+    assert earlier.sent.keys() == {"train.py", "a.yaml"}
+    later = Decision(trial)
+    later.choose(earlier.choices, [Path()], [Path("../a.yaml")])
+    assert later.sent.keys() == {"train.py"}
 
 
 def test_another_members_job_does_not_choose_what_leaves_this_one(banks, trial):
