@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, WeightedRandomSampler, default_collate
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.learning.dp_sgd.held_out_counts import metrics_of
 from p2pfl.learning.dp_sgd.steps import ExampleNoise, PrivateGradients
 from p2pfl.node.disk.charter_file import render_charter
 from p2pfl.script import frameworks
@@ -22,6 +23,7 @@ from p2pfl.script.links.local_link import LocalLink
 from p2pfl.script.links.peer_link import PeerLink
 from p2pfl.script.links.terms import read_terms, terms_of
 from p2pfl.script.role import FOLDER
+from p2pfl.script.sharing import evaluation
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.script.paying_peer import ROUNDS, STEPS, PayingOnce, make_members
@@ -390,10 +392,11 @@ def test_an_evaluation_with_dp_counts_the_held_out_rows_but_for_a_bad_one(train,
     p2pfl.save_model(Classifier(), start := tmp_path / "start.safetensors")
     job = banks["bank-a"].propose(start=str(start), training={"rounds": 0}, epsilon=1).terms()
     link = LocalLink(
-        terms_of(render_charter(job.charter), next(job.folder.rglob(job.charter.model.file)).with_name("charter.toml")),
+        terms_of(render_charter(job.charter), job.files / "charter.toml"),
         0,
     )
     monkeypatch.setattr(frameworks, "open_link", lambda *_: nullcontext(link))
+    monkeypatch.setattr(evaluation, "metrics_of", lambda total, terms, _: metrics_of(total, terms, members=0))
     with pytest.warns(UserWarning, match="some rows of held_out= are not in the metrics"):
         train(tmp_path, options={"held_out": [rows()[0] | {"labels": 7}, *rows()]})
     batch = default_collate(rows())

@@ -162,7 +162,8 @@ class PrivateJob:
 
     def step(self) -> None:
         """Set each `.grad` to the next noisy gradient. After the job's end, a trainer's step gets none."""
-        next(cast("PrivateRounds", self.session.private).steps(), None)
+        if not self.session.position.is_finished:  # The `Trainer` cannot be stopped before its first step.
+            next(cast("PrivateRounds", self.session.private).steps(), None)
 
     def _verify_rows_are_separate(self, loss: TrainerLoss, collate: Any) -> None:
         row = None
