@@ -170,7 +170,7 @@ def main() -> None:
     warnings.filterwarnings("ignore", module="lightning")
     figures: dict[str, Any] = {}
     targets = {}
-    for width, rows in ((768, 64), (128, 64), (128, 256)):
+    for width, rows in ((128, 64), (768, 32)):
         if given.only in (name := f"LoRA {width}, {rows} rows"):
             plain, private = lora_seconds(width, rows, given.rounds)
             ratio = round(private / plain, 2)

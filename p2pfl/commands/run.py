@@ -138,7 +138,8 @@ def run(
         str | None,
         typer.Option(
             metavar="NUMBER|none",
-            help="The privacy budget of DP-SGD, such as 3. The script must use federation.private, or a trainer's callback. Default: none.",
+            help="The privacy budget of DP-SGD, such as 3. The script must use federation.private, or a "
+            "trainer's callback. Default: none.",
         ),
     ] = None,
     seed: Annotated[
