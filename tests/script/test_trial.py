@@ -240,7 +240,7 @@ def test_baselines_start_alike_and_the_centralized_one_makes_all_steps(become, t
     role = become(mode)
     model = {"w": np.zeros(1, np.float32)}
     loader = [1]
-    with p2pfl.join("ignored", model, job="abcd", evaluate=dict) as federation:
+    with p2pfl.join("ignored", model, job="abcd", evaluate=dict, better={"w": "max"}) as federation:
         for _ in federation:
             for batch in federation.batches(loader):
                 model["w"] += batch
