@@ -157,11 +157,11 @@ class Decision:
             own_modules={name: names.get(name, "") for name in own_modules} if self._pack.is_placed else None,
         )
 
-    def listed(self, names: Iterable[str]) -> str:
-        """Return files by folder, with paths that the options take in this working folder."""
+    def listed(self, names: Iterable[str], *, by_top: bool = False) -> str:
+        """Return files by folder, or by top folder, with paths that the options take in this working folder."""
         by_folder = defaultdict(list)
         for name in sorted(names):
-            by_folder[folder_of(name)].append(name)
+            by_folder[folder_of(name).partition("/")[0] if by_top else folder_of(name)].append(name)
         parts = []
         for folder, files in islice(by_folder.items(), _NAMED_FOLDERS):
             if folder and len(files) > _NAMED_FILES:
@@ -179,7 +179,7 @@ class Decision:
         unread = [name for folder in folders for name in self._project.files_in(folder) if name not in known]
         own_folders = self._own_paths()
         unread = [name for name in unread if not _is_covered(name, own_folders)]
-        lines = [f"each site's own, and not sent: {self.listed(self.own)}"] if self.own else []
+        lines = [f"each site's own, and not sent: {self.listed(self.own, by_top=True)}"] if self.own else []
         if unread:
             lines.append(f"not sent, since Python did not open them, though a library may have: {self.listed(unread)}")
         return lines

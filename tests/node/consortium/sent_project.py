@@ -20,10 +20,10 @@ def contents(folder="."):
     return {str(path.relative_to(folder)): path.read_text() for path in paths}
 
 
-def note(trial, modules=(), *, site="", script="train.py", installed=(), **paths):
+def note(trial, modules=(), *, site="", script="train.py", installed=(), main="", **paths):
     """Write what a copy notes at its exit. `paths` has those that it has `read`, `listed` or `written`."""
     local = {module: str(Path(name).absolute()) for module, name in {"__main__": script, **dict(modules)}.items()}
-    noted = {"local": local, "installed": dict(installed), "main": "", "site": site}
+    noted = {"local": local, "installed": dict(installed), "main": main, "site": site}
     paths = {use: [str(Path(name).absolute()) for name in names] for use, names in paths.items()}
     noted |= {"path": [str(Path(script).absolute().parent)]} | paths
     write({f"federated-{site}/{IMPORTED_FILE}": json.dumps(noted)}, trial)
@@ -31,5 +31,5 @@ def note(trial, modules=(), *, site="", script="train.py", installed=(), **paths
 
 def tried(trial, modules=(), *, script="train.py", began=None, **notes):
     note(trial, modules, script=script, **notes)
-    store_code(trial, Path(script), [], began or time.time())
+    store_code(trial, notes.get("main") or Path(script), [], began or time.time())
     return trial

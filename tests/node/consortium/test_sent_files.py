@@ -93,6 +93,28 @@ def test_a_script_runs_with_the_sent_files_and_the_members_own(send, run, tmp_pa
     assert left == own | {"out/result.txt": "kit loans b ['a.yaml'] rows"}
 
 
+MODULE = """
+import multiprocessing, pathlib
+from pygments.loans import rows
+from . import this_site
+if __name__ == "__main__":
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        pathlib.Path("result.txt").write_text(pool.apply(rows) + this_site.name)
+"""
+
+
+@pytest.mark.long
+def test_a_module_of_a_src_layout_starts_and_its_workers_find_the_sent_files(send, run):
+    files = {"src/kit/__init__.py": "", "src/kit/train.py": MODULE, "src/kit/this_site.py": "name = 'a'"}
+    files["pygments/loans.py"] = "def rows(): return open('pygments/rows.txt').read()"
+    files["pygments/rows.txt"] = "rows of "
+    modules = {"kit": "src/kit/__init__.py", "pygments.loans": "pygments/loans.py"}
+    job = send(files, modules, ["src/kit/this_site.py"], script="src/kit/train.py", main="kit.train").approve()
+    write(own := {"src/kit/this_site.py": "name = 'b'"})
+    run(job)
+    assert contents() == own | {"result.txt": "rows of b"}
+
+
 @pytest.mark.parametrize("name", ["net.py", "net/__init__.py", "conf/a.yaml"])
 def test_another_copy_stops_the_start_unless_it_is_allowed(send, run, seen, name):
     job = send().approve()
