@@ -1,6 +1,7 @@
 """Which mistakes stop a script, how many honest ones are stopped or fail at the end, and who deploys a worse model.
 
-    python benchmarks/script_mistakes.py      # about four minutes
+    python benchmarks/script_mistakes.py                       # about five minutes
+    python benchmarks/script_mistakes.py --histories FILE      # keeps the metrics there; if it exists, replays them
 
 Members train in numpy and average exactly, without peers. The checks are those of scripts and peers. Each job gets the
 hints and the `clip_norm` of a trial on its first member's rows, as with `--like`. A member knows its own steps, as with
@@ -9,29 +10,34 @@ torch, and evaluates on 200 rows after each round. A script that is stopped is c
 The 144 honest jobs of 6 rounds combine IID data, label skew and feature shift; 100 to 30,000 rows; equal steps and
 epochs; new and pretrained models; SGD and Adam; with and without batch norm. The 48 settings with 100 rows also overfit
 for 30 rounds, with 15% wrong labels. Each mistake is made by one of three members with 600 rows each, in 48 settings:
-in a new job, and in one that continues an honest one. Each member's verdict is taken for three ways to report.
+in a new job, and in one that continues an honest one.
+
+For the held-out check, 48 regressions and 32 classifiers of a rare outcome join them, with 100 or 1,000 held-out rows,
+and half of the classifiers with class weights. Their mistakes are made by the largest member, in a new job from its
+fifth round on. Each member's metrics are replayed through the check, for several ways to report them.
 `same_rows.py` measures with real peers whether members end with the same weights.
 """
 
 import argparse
 import copy
 import itertools
+import json
 import tempfile
 import time
 import warnings
-from functools import cache, reduce
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 from harness.calibration import report
-from learning.numpy_members import HELD_OUT, HIDDEN, STATISTICS, STEPS, Learner, Model, Setting, initial_model
+from learning.check_histories import History, outcomes
+from learning.numpy_members import HIDDEN, STATISTICS, STEPS, Learner, Model, Setting, initial_model
+from learning.table_members import table_histories
 
 import p2pfl
 from p2pfl.core.charter import Charter
-from p2pfl.core.gain import modes_of
-from p2pfl.core.held_out_check import check_result, is_as_good
 from p2pfl.core.terms.hints import HintTerms, TrialUpdate
 from p2pfl.core.vector_layout import VectorLayout
 from p2pfl.learning.tensors.raw_tensor import RawTensor
@@ -60,15 +66,8 @@ MISTAKES = (
     "no training",
 )
 FALSE_SHARE = 1 / 200
-NEAR, FAR = 0.05, 0.15
 OVERFITTING_ROUNDS = 30
 WRONG_LABELS = 0.15
-REPORTS = {
-    "accuracy and loss": ("accuracy", "loss", "examples"),
-    "accuracy without examples": ("accuracy",),
-    "only a loss": ("loss", "examples"),
-}
-"""What `evaluate=` returns."""
 
 
 def main() -> None:
@@ -76,9 +75,26 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--every", type=int, default=1, help="take only one in so many settings")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--histories", type=Path, metavar="FILE", help="the members' metrics, as JSON")
     arguments = parser.parse_args()
-    random = np.random.default_rng(arguments.seed)
     np.seterr(all="ignore")
+    if arguments.histories and arguments.histories.exists():
+        histories = [History(*each) for each in json.loads(arguments.histories.read_text())]
+        figures, targets = {}, {}
+    else:
+        random = np.random.default_rng(arguments.seed)
+        histories, figures, targets = run_classifiers(arguments, random)
+        histories += table_histories(np.random.default_rng(arguments.seed), arguments.every)
+        if arguments.histories:
+            arguments.histories.write_text(json.dumps(histories))
+    of_check, targets_of_check = outcomes(histories)
+    report("script_mistakes", figures | of_check, targets | targets_of_check)
+
+
+def run_classifiers(
+    arguments: argparse.Namespace, random: np.random.Generator
+) -> tuple[list[History], dict[str, Any], dict[str, Any]]:
+    """Return the members' histories, and the figures and the target of the stops."""
     choices = itertools.product(("iid", "label skew", "feature shift"), SIZES, *[(False, True)] * 4)
     settings = [Setting(str(random.choice(["digits", "synthetic"])), *each) for each in choices][:: arguments.every]
 
@@ -100,37 +116,17 @@ def main() -> None:
         "jobs for each mistake": len(alike),
     }
     targets = {"false stops": _rare(stopped, members)}
-    for way, names in REPORTS.items():
-        failed = [member for member in members if member.fails(way)]
-        for name, each in honest.items():
-            gaps = sorted(round(100 * member.behind) for member in each if member.fails(way))
-            print(f"{way}: {len(gaps)} of {len(each)} honest members of {name} jobs fail, behind by {gaps} points")
-        targets[f"honest members that fail, {way}"] = _rare(failed, members)
-        if "accuracy" in names:
-            targets[f"of them within 5 points, {way}"] = _none(sum(member.behind <= NEAR for member in failed))
-
+    histories = [member.history(name, is_honest=True) for name, each in honest.items() for member in each]
     for name, each in (("new", alike), ("continued", continued)):
-        others = []
         for mistake in MISTAKES:
             ran = [job.run(mistake) for job in each]
             figures[f"stopped in {name} jobs: {mistake}"] = sum(bool(mistaken.stop) for mistaken, *_ in ran)
-            others += [member for _, *rest in ran for member in rest]
-        figures[f"other members in {name} jobs"] = len(others)
-        for way in REPORTS:
-            gaps = [member.behind for member in others if not member.fails(way)]
-            figures[f"fail in {name} jobs, {way}"] = len(others) - len(gaps)
-            figures[f"deploy 5 to 15 points behind in {name} jobs, {way}"] = sum(NEAR < gap <= FAR for gap in gaps)
-            figures[f"worst deployed in {name} jobs, {way}"] = round(100 * max(gaps))
-            targets[f"deploy over 15 points behind in {name} jobs, {way}"] = _none(sum(gap > FAR for gap in gaps))
-    report("script_mistakes", figures, targets)
+            histories += [member.history(name, is_honest=False) for _, *others in ran for member in others]
+    return histories, figures, targets
 
 
 def _rare(some: list[Member], of: list[Member]) -> dict[str, Any]:
     return {"value": len(some) / len(of), "target": FALSE_SHARE, "met": len(some) < FALSE_SHARE * len(of)}
-
-
-def _none(count: int) -> dict[str, Any]:
-    return {"value": count, "target": 0, "met": not count}
 
 
 @cache
@@ -172,7 +168,7 @@ class Job:
         members = self.run()
         following = copy.copy(self)
         following.initial = members[0].average
-        following.earlier = [member.curve[1:] for member in members]
+        following.earlier = [member.curve for member in members]
         return following
 
     def run(self, mistake: str = "") -> list[Member]:
@@ -209,7 +205,7 @@ class Member:
         self._right_learner = learner
         self._start_script(mistake)
         self.average = job.initial
-        self.curve = [self._metrics()]
+        self.curve = [self._learner.metrics(self.average)]
         self.earlier: list[dict[str, float]] = []
         size = len(_vector(job.initial))
         statistics = np.arange(size - 2 * HIDDEN if job.setting.batch_norm else size, size)
@@ -270,25 +266,10 @@ class Member:
     def see(self, number: int, average: Model, members: int) -> None:
         self.is_warned |= bool(self._updates.warning_for(number, _vector(average), 1 / members, members - 1))
         self.average = average
-        self.curve.append(self._metrics())
+        self.curve.append(self._learner.metrics(self.average))
 
-    def _metrics(self) -> dict[str, float]:
-        loss, accuracy = self._learner.loss(self.average), self._learner.accuracy(self.average)
-        return {"accuracy": accuracy, "loss": loss, "examples": HELD_OUT}
-
-    @property
-    def behind(self) -> float:
-        """By how much the result's accuracy is below that of the best global model, the initial one included."""
-        return round(max(point["accuracy"] for point in (*self.earlier, *self.curve)) - self.curve[-1]["accuracy"], 6)
-
-    def fails(self, way: str) -> bool:
-        """Return whether the result is rejected, if the script reports in this way."""
-        *seen, result = ({name: point[name] for name in REPORTS[way]} for point in (*self.earlier, *self.curve))
-        untrained = None if self.earlier else seen.pop(0)
-        modes = modes_of(result)
-        best = reduce(lambda best, point: point if is_as_good(point, best, modes) else best, seen)
-        check = check_result(result, best, modes, untrained=untrained)
-        return check is not None and check.is_rejected
+    def history(self, group: str, *, is_honest: bool) -> History:
+        return History("classes", group, is_honest, self.earlier, self.curve)
 
 
 def milliseconds() -> float:

@@ -92,12 +92,19 @@ class Learner:
             each.steps = math.ceil(len(part) / BATCH) if self._setting.epochs else STEPS
         return copies
 
-    def loss(self, model: Model) -> float:
-        """Return the cross entropy on the held-out rows."""
-        return float(-(self._held_out_logs(model) * self._targets[:HELD_OUT]).sum() / HELD_OUT)
-
-    def accuracy(self, model: Model) -> float:
-        return float(np.mean(self._held_out_logs(model).argmax(axis=1) == self._targets[:HELD_OUT].argmax(axis=1)))
+    def metrics(self, model: Model) -> dict[str, float]:
+        """Return those on the held-out rows. `auc` and `f1` are means over the classes that these have."""
+        logs, targets = self._held_out_logs(model), self._targets[:HELD_OUT] > 0
+        called = np.eye(CLASSES, dtype=bool)[logs.argmax(axis=1)]
+        present = np.flatnonzero(targets.any(axis=0) & ~targets.all(axis=0))
+        f1 = 2 * (called & targets).sum(axis=0)[present] / (called.sum(axis=0) + targets.sum(axis=0))[present]
+        return {
+            "accuracy": float(np.mean(called[targets])),
+            "auc": float(np.mean([area_under_roc(targets[:, each], logs[:, each]) for each in present])),
+            "f1": float(f1.mean()),
+            "loss": float(-logs[targets].mean()),
+            "examples": HELD_OUT,
+        }
 
     def shift_labels(self) -> None:
         """Give each class the number of the next."""
@@ -137,6 +144,10 @@ class Learner:
         mean, squares = self._moments.get(name, (0, 0))
         mean, squares = self._moments[name] = 0.9 * mean + 0.1 * gradient, 0.999 * squares + 0.001 * gradient**2
         return mean / (1 - 0.9**self._steps_made) / (np.sqrt(squares / (1 - 0.999**self._steps_made)) + 1e-8)
+
+
+def area_under_roc(is_positive: np.ndarray, scores: np.ndarray) -> float:
+    return float(np.mean(scores[is_positive][:, None] > scores[~is_positive]))
 
 
 def _log_softmax(outputs: np.ndarray) -> np.ndarray:
