@@ -449,6 +449,7 @@ class Trial:
         other = Trial(folder, self._settings, tell, debug=self._debug)
         other._starter = self._starter
         other._began = self._began
+        other._started = list(self._started)  # They have counted the examples.
         return other
 
     def _run_without_dp(self) -> Record:
