@@ -5,14 +5,14 @@ import json
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.script_pack import MAX_FILES, ROOT_MARKS, Package, ScriptPack, file_fault, is_plain_part
-from p2pfl.node.disk.project_files import Project, folder_of, installed_version
+from p2pfl.node.disk.project_files import Project, folder_of, folders_above, installed_version
 from p2pfl.node.disk.script_choices import Decision
 from p2pfl.node.disk.script_files import limited_bytes, sendable_bytes
 from p2pfl.node.disk.trial_script import Origin, store_problem, store_script
@@ -109,6 +109,7 @@ class _Collection:
         self._own: set[str] = set()
         self._of_some_sites: set[str] = set()
         self._others: dict[str, str] = {}
+        self._named_by: dict[str, set[str]] = {}
 
     def result(self, arguments: tuple[str, ...]) -> tuple[ScriptPack, Origin]:
         main = self._main()
@@ -136,6 +137,8 @@ class _Collection:
             written=tuple(sorted(self._written)),
             others=self._others,
             needs={name: tuple(sorted({one.package for one in each})) for name, each in self._imports.items()},
+            named_by={name: tuple(sorted(importers)) for name, importers in self._named_by.items()},
+            span=(self._began, time.time()),
         )
         return pack, origin
 
@@ -178,7 +181,7 @@ class _Collection:
         for name in sorted(sites.keys() - self._files.keys()):
             path = self._project.root / name
             is_module = name.endswith(".py") or name in ROOT_MARKS
-            if (not is_module and not datasets.isdisjoint(_folders_above(name))) or not path.is_file():
+            if (not is_module and not datasets.isdisjoint(folders_above(name))) or not path.is_file():
                 continue
             if sites[name] != self._notes.sites and not self._is_written(name):
                 self._of_some_sites.add(name)
@@ -192,7 +195,7 @@ class _Collection:
     def _is_written(self, name: str) -> bool:
         """Also count a new file in a folder that the trial has made or renamed, since native writers are not seen."""
         is_new = (self._project.root / name).stat().st_mtime >= self._began
-        return name in self._written or (is_new and not self._written.isdisjoint(_folders_above(name)))
+        return name in self._written or (is_new and not self._written.isdisjoint(folders_above(name)))
 
     def _bytes(self, name: str) -> bytes | None:
         path = self._project.root / name
@@ -223,6 +226,8 @@ class _Collection:
                         continue
                     if module:
                         self._modules[module] = name
+                    if name in self._named_by:
+                        self._named_by[name].add(importer)
                     if name in self._files or name in self._own:
                         continue
                     if self._bytes(name) is None:
@@ -230,6 +235,8 @@ class _Collection:
                     elif installed_version(file) is None:
                         self._add_module(name)
                         waiting.append(name)
+                        if name not in self._of_some_sites:
+                            self._named_by[name] = {importer}
 
     def _verify_named_modules(self) -> None:
         """Refuse a module that the sent ones name, and that is neither the project's nor installed."""
@@ -263,19 +270,14 @@ class _Collection:
     def _output_folders(self) -> tuple[str, ...]:
         """Return the folders into which the script saves without making them. A site's own are nobody's business."""
         folders = {folder_of(name) for name in self._written if not (self._project.root / name).is_dir()}
-        expected = [each for each in folders if each and self._written.isdisjoint([each, *_folders_above(each)])]
+        expected = [each for each in folders if each and self._written.isdisjoint([each, *folders_above(each)])]
         common = [each for each in expected if not any(site in each for site in filter(None, self._notes.sites))]
         existing = [each for each in common if (self._project.root / each).is_dir() and not file_fault(each, b"")]
         return tuple(sorted(existing)[:MAX_FILES])
 
 
-def _folders_above(name: str) -> Iterator[str]:
-    while name := folder_of(name):
-        yield name
-
-
 def _crowded_folders(names: Collection[str]) -> set[str]:
     """Return the innermost folders with more files than a pack can hold, so that nobody has to read a whole dataset."""
-    counts = Counter(folder for name in names for folder in _folders_above(name))
+    counts = Counter(folder for name in names for folder in folders_above(name))
     crowded = {folder for folder, count in counts.items() if count > MAX_FILES}
     return crowded - set(map(folder_of, crowded))

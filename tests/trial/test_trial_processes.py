@@ -259,9 +259,18 @@ def test_a_trial_without_baselines_trains_the_same_federation_and_writes_the_sam
     assert job == whole_job
 
 
+def test_a_trial_without_baselines_knows_what_only_its_first_copy_has_used():
+    prepare = 'if not os.path.exists("cache.csv"): open("cache.csv", "w").write(open("recipe.txt").read())'
+    Path("train.py").write_text(f"import os\n{prepare}\n{OF_SITES}")
+    Path("recipe.txt").write_text("rows")
+    output_of(start(*SITES[2:], "--peers", "3", "--no-baselines", "--", "north"))
+    origin = json.loads(Path("trial/script-origin.json").read_text())
+    assert (origin["written"], list(origin["others"])) == (["cache.csv"], ["recipe.txt"])
+
+
 def test_a_stop_for_a_sites_own_scaler_comes_before_its_baseline_trains():
     Path("train.py").write_text(OF_SITES)
-    assert "--allow local-inputs" in output_of(start(*SITES, "--", "{site}", "scaler"), code=2)
+    assert "--allow local-inputs" in output_of(start(*SITES, "--weighted", "--", "{site}", "scaler"), code=2)
     assert not any(Path().glob("trial*/local-only-[se]*/output/round-*"))
     output_of(start(*SITES, "--allow", "local-inputs", "--", "{site}", "scaler"))
     assert Path("trial/local-only-east/output/round-2").exists()

@@ -14,6 +14,7 @@ from contextlib import suppress
 from importlib.metadata import distributions
 from pathlib import Path
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.script_pack import ROOT_MARKS
 
 _FOREIGN_MARKS = ("pyvenv.cfg", "conda-meta", "peer.toml", "script-origin.json", ".unfinished-trial")
@@ -71,21 +72,31 @@ class Project:
             yield from self.files_in(name)
 
     def private(self, names: Collection[str], *, unlike: str | None = None) -> set[str]:
-        """Return the files that git ignores, or that only their owner may read, unless `unlike` is like that too."""
+        """Return the files that git ignores, or that only their owner may read, unless `unlike` is like that too.
+
+        Raises:
+            InvalidConfig: git cannot say what it ignores.
+        """
         if {*names} <= {unlike}:
             return set()
         names = [*names, unlike] if unlike else names
-        kinds = (self._ignored(names), {name for name in names if _is_for_owner(self.root / name)})
+        closed = {name for name in names if any(_is_for_owner(self.root / each) for each in folders_above(name))}
+        for_owner = {name for name in names if _is_for_owner(self.root / name)}
+        kinds = (self._ignored(names), for_owner, for_owner | closed)
         return {name for kind in kinds if unlike not in kind for name in kind}
 
     def _ignored(self, names: Iterable[str]) -> set[str]:
-        by_checkout: dict[Path, dict[str, str]] = defaultdict(dict)
+        asked: dict[Path, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
         for name in names:
-            if (path := (self.root / name).resolve()).exists():  # git refuses a path beyond a link.
-                fallback = self.root if path.is_relative_to(self.root) else path.parent
-                checkout = next((each for each in path.parents if (each / ".git").exists()), fallback)
-                by_checkout[checkout][f"./{path.relative_to(checkout)}"] = name
-        return {paths[path] for checkout, paths in by_checkout.items() for path in _ignored_in(checkout, paths)}
+            # git refuses a path beyond a link, but may ignore the link itself.
+            links = [self.root / each for each in (name, *folders_above(name)) if (self.root / each).is_symlink()]
+            for path in ((self.root / name).resolve(), *(link.parent.resolve() / link.name for link in links)):
+                if path.exists():
+                    fallback = self.root if path.is_relative_to(self.root) else path.parent
+                    checkout = next((each for each in path.parents if (each / ".git").exists()), fallback)
+                    asked[checkout][f"./{path.relative_to(checkout)}"].add(name)
+        ignored = (paths[path] for checkout, paths in asked.items() for path in _ignored_in(checkout, paths))
+        return {name for each in ignored for name in each}
 
 
 def joined(*parts: str) -> str:
@@ -94,6 +105,12 @@ def joined(*parts: str) -> str:
 
 def folder_of(name: str) -> str:
     return name.rpartition("/")[0]
+
+
+def folders_above(name: str) -> Iterator[str]:
+    """Yield the folders between a file and the root, the innermost first."""
+    while name := folder_of(name):
+        yield name
 
 
 def is_within(name: str, path: str) -> bool:
@@ -119,17 +136,29 @@ def _is_for_owner(path: Path) -> bool:
 
 def _ignored_in(checkout: Path, paths: Collection[str]) -> list[str]:
     """Ask git. A folder that is no repository, or another user's, is judged by its `.gitignore` files alone."""
-    if (git := shutil.which("git")) is None:
+    folders = {"", *(folder for path in paths for folder in folders_above(path))}
+    if not (checkout / ".git").exists() and not any((checkout / each / ".gitignore").exists() for each in folders):
         return []
+    unknown = InvalidConfig(
+        f"--send-script: cannot ask git which files of {checkout} it ignores, and those may hold a password; install "
+        "git, or copy the files that may be sent into a folder without .git and .gitignore"
+    )
+    if (git := shutil.which("git")) is None:
+        raise unknown
 
     def run(*words: str) -> subprocess.CompletedProcess[bytes]:
         asked = b"".join(os.fsencode(path) + b"\0" for path in paths)
         command = [git, "-C", str(checkout), *words]
-        return subprocess.run(command, input=asked, capture_output=True, check=False, timeout=_GIT_SECONDS)  # noqa: S603
+        try:
+            return subprocess.run(command, input=asked, capture_output=True, check=False, timeout=_GIT_SECONDS)  # noqa: S603
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise unknown from error
 
     answer = run("check-ignore", "-z", "--stdin")
     if answer.returncode not in (0, 1):
         with tempfile.TemporaryDirectory() as empty:
             run("init", "--bare", "--template=", empty)
             answer = run(f"--git-dir={empty}", "--work-tree=.", "check-ignore", "-z", "--stdin")
+    if answer.returncode not in (0, 1):
+        raise unknown
     return [os.fsdecode(path) for path in answer.stdout.split(b"\0") if path]

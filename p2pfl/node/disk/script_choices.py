@@ -128,7 +128,7 @@ class Decision:
         for line in self._lines_on_the_rest():
             tell(line)
         if self.undecided:
-            private = self._project.private(self.undecided) | (self.undecided & {*self._origin.doubtful})
+            private = self._only_by_name(self.undecided)
             itself = f" No folder in --with includes {self.listed(private)}." if private else ""
             raise InvalidConfig(
                 f"--send-script: the trial has used {self.listed(self.undecided)}, which may hold data or a password; "
@@ -228,10 +228,20 @@ class Decision:
         """Choose these files, apart from those that have to be named themselves."""
         root = self._project.root
         names = [name for name in names if name not in self._chosen and not self._is_own_by_default(name)]
-        private = {*self._project.private(names), *self._origin.doubtful}
+        private = self._only_by_name(names)
         for name in names:
             if name not in private and sendable_bytes(root / name, name) is not None:
                 self._chosen[name] = "with its folder"
+
+    def _only_by_name(self, names: Collection[str]) -> set[str]:
+        """Return those that no folder includes. A compiled writer, which no trial sees, leaves only a file's time."""
+        began, ended = self._origin.span
+        changed = set()
+        for name in names:
+            with suppress(OSError):
+                if began < (self._project.root / name).stat().st_mtime <= ended:
+                    changed.add(name)
+        return self._project.private(names) | changed | ({*names} & {*self._origin.doubtful})
 
     def _is_own_by_default(self, name: str) -> bool:
         """Also count the unread files in a folder that the trial has made. A library may have written them."""
@@ -252,9 +262,20 @@ class Decision:
             self.undecided.discard(name)
             if len(self.sent) > MAX_FILES or sum(map(len, self.sent.values())) > MAX_BYTES:
                 replace(self._pack, files=self.sent).content("--with")  # It refuses, and names the largest file.
+        self._drop_unnamed()
         for name, path in self._outside.items():
             if self.sent.setdefault(name, content := limited_bytes(path)) != content:
                 raise InvalidConfig(f"--with {path}: the job has another file named {name}; rename it, or leave it out")
+
+    def _drop_unnamed(self) -> None:
+        """Leave out the modules that no copy has used, and that only the sites' own ones name."""
+        candidates = {*self.sent, *self.undecided}
+        unnamed = (candidates & self._origin.named_by.keys()) - self._chosen.keys()
+        importers = candidates - unnamed
+        while importers := {name for name in unnamed if not importers.isdisjoint(self._origin.named_by[name])}:
+            unnamed -= importers
+        self.undecided -= unnamed
+        self.sent = {name: content for name, content in self.sent.items() if name not in unnamed}
 
     def _as_it_was_read(self, name: str) -> bytes:
         content = limited_bytes(self._project.root / name)

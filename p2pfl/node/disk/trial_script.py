@@ -25,6 +25,8 @@ class Origin(Settings):
         written: the files and folders that the trial has changed.
         others: the further files that were read, with their SHA-256; or only listed, without it.
         needs: the top-level modules that each packed one imports.
+        named_by: for each packed module that no copy has used, those whose import statements name it.
+        span: when the trial began and ended, in seconds since 1970.
     """
 
     folder: str = ""
@@ -35,6 +37,8 @@ class Origin(Settings):
     written: tuple[str, ...] = ()
     others: dict[str, str] = Field(default_factory=dict)
     needs: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    named_by: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    span: tuple[float, float] = (0, 0)
 
 
 def store_script(trial: Path, pack: ScriptPack, origin: Origin) -> None:

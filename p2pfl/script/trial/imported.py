@@ -5,7 +5,10 @@ import json
 import os
 import sys
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from importlib.util import source_from_cache
 from pathlib import Path
 from traceback import walk_stack
 from types import ModuleType
@@ -18,16 +21,27 @@ IMPORTED_FILE = "imported.json"
 """Has the `local` modules with their files, the `installed` top-level modules with their versions, the name of the
 `main` module, `sys.path` as `path`, the copy's `site`, and the paths that it has `read`, `listed` and `written`."""
 _LIBRARY = f"{Path(os.__file__).parent}/"
-_IMPORTERS = ("importlib._bootstrap", "_frozen_importlib", "importlib.metadata", "zipimport", "linecache")
+_P2PFL = f"{Path(__file__).parents[2]}/"
+_LOADERS = ("importlib._bootstrap", "_frozen_importlib")
+"""These also read a module that is loaded by its path and stays out of `sys.modules`, and for `pkgutil.get_data`."""
+_IMPORTERS = (*_LOADERS, "importlib.metadata", "zipimport", "linecache")
 """These look at every folder of `sys.path`, and read sources."""
 _NOT_THE_SCRIPT = ("p2pfl.", "importlib_metadata", "pkg_resources")
 """What these list is nothing that the script needs."""
+_notes: list[Callable[[], None]] = []
 
 
 def note_at_exit(role: Role) -> None:
     paths = _Paths()
     subscribe(paths.audit, paths.wrote)
-    atexit.register(_note, role, paths, os.getpid())
+    _notes.append(partial(_note, role, paths, os.getpid()))
+    atexit.register(note_now)
+
+
+def note_now() -> None:
+    """Note what this copy has used so far. A trial may kill the only one that has prepared the data."""
+    for note in _notes:
+        note()
 
 
 class _Paths:
@@ -49,7 +63,11 @@ class _Paths:
             if path in noted or len(noted) >= MAX_PATHS or path.startswith(_LIBRARY) or _is_installed(path):
                 return
             caller = _caller()
-            if not caller.startswith(_IMPORTERS) and (event == "open" or not caller.startswith(_NOT_THE_SCRIPT)):
+            if event == "open" and caller.startswith(_LOADERS):
+                source = source_from_cache(path) if path.endswith(".pyc") else path
+                if not source.startswith((_P2PFL, _LIBRARY)):
+                    noted.add(source)
+            elif not caller.startswith(_IMPORTERS) and (event == "open" or not caller.startswith(_NOT_THE_SCRIPT)):
                 noted.add(path)
 
 

@@ -46,6 +46,7 @@ from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.trial.baseline import BaselineLink, baseline_sum
 from p2pfl.script.trial.batch_loop import batch_loop
 from p2pfl.script.trial.buffer_watch import BufferWatch
+from p2pfl.script.trial.imported import note_now
 from p2pfl.script.trial.own_estimators import name_later_estimators
 from p2pfl.script.trial.seeding import seed_generators
 from p2pfl.script.trial.sketch import sketch_of
@@ -78,6 +79,7 @@ def open_trial_link(role: Role, weights: Weights, examples: int | None) -> Itera
         role.tell(
             "layers", embedding_share=embedding_share(weights.model), is_pretrained=has_pretrained_norm(weights.model)
         )
+    note_now()
     role.wait_at("join")
     with ExitStack() as cleanup:
         inner: Link

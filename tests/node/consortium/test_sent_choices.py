@@ -1,8 +1,11 @@
 """Which files of a trial a job sends, and which each site has for itself."""
 
 import json
+import os
+import py_compile
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -56,8 +59,31 @@ def test_a_copy_notes_what_the_script_uses_but_not_what_python_and_p2pfl_look_at
     subprocess.run([sys.executable, "-c", COPY, trial], check=True)
     noted = json.loads((trial / "centralized" / IMPORTED_FILE).read_text())
     assert noted["local"]["net"] == str(Path.cwd() / "net.py")
-    used = {use: [Path(path).name for path in noted[use]] for use in ("read", "listed", "written")}
-    assert used == {"read": ["a.yaml"], "listed": ["models"], "written": ["out.txt"]}
+    used = {use: sorted(Path(path).name for path in noted[use]) for use in ("read", "listed", "written")}
+    assert used == {"read": ["a.yaml", "net.py"], "listed": ["models"], "written": ["out.txt"]}
+
+
+def test_a_copy_notes_a_module_that_it_loads_by_its_path(trial):
+    write(
+        {"net.py": "", "a.yaml": "", "models/b.py": "", "conf/base.py": "", "kit/__init__.py": "", "kit/words.txt": ""}
+    )
+    py_compile.compile("conf/base.py")
+    (trial / "centralized").mkdir()
+    script = f"""{COPY}
+import importlib.util, pkgutil, p2pfl.core.cut_off
+spec = importlib.util.spec_from_file_location("settings", "conf/base.py")
+spec.loader.exec_module(importlib.util.module_from_spec(spec))
+pkgutil.get_data("kit", "words.txt")
+"""
+    subprocess.run([sys.executable, "-c", script, trial], check=True)
+    read = json.loads((trial / "centralized" / IMPORTED_FILE).read_text())["read"]
+    assert {os.path.relpath(path) for path in read} == {
+        "a.yaml",
+        "net.py",
+        "conf/base.py",
+        "kit/__init__.py",
+        "kit/words.txt",
+    }
 
 
 def test_a_trial_stores_its_own_modules_and_the_packages_that_they_name(trial):
@@ -169,9 +195,52 @@ def test_a_private_module_is_sent_only_if_it_is_named_itself(trial, kept_by):
     assert (list(pack.files), pack.own_modules, pack.packages) == (["train.py"], {"keys.py": "keys"}, ())
 
 
+@pytest.mark.parametrize("kept_by", ["folder", "link", "linked folder"])
+def test_a_module_is_private_by_its_folder_or_its_link(trial, kept_by):
+    write({"../store/keys.py": "", ".gitignore": "" if kept_by == "folder" else "vault"})
+    if kept_by == "folder":
+        Path("../store").rename("vault").chmod(0o700)
+    elif kept_by == "link":
+        Path("vault").mkdir()
+        Path("vault/keys.py").symlink_to("../../store/keys.py")
+    else:
+        Path("vault").symlink_to("../store")
+    assert decided(tried(trial, {"vault.keys": "vault/keys.py"}), ["."]).undecided == {"vault/keys.py"}
+
+
+@pytest.mark.parametrize("git", ["", "failing"])
+def test_nothing_is_sent_if_git_cannot_say_what_it_ignores(trial, monkeypatch, git):
+    write({"keys.py": "", "../bin/git": "#!/bin/sh\nexit 128"})
+    Path("../bin/git").chmod(0o755 if git else 0o644)
+    monkeypatch.setenv("PATH", str(Path("../bin").resolve()))
+    assert "keys.py" in pack_of(tried(trial, {"keys": "keys.py"})).files
+    write({".gitignore": "keys.py"})
+    with pytest.raises(InvalidConfig, match="cannot ask git"):
+        pack_of(tried(trial, {"keys": "keys.py"}))
+
+
+def test_a_module_that_only_an_own_one_names_is_not_sent(trial):
+    write({"train.py": "import here\nif 0: import a", "here.py": "if 0: import login, b", "a.py": "import b"})
+    write({"login.py": "import vault", "vault.py": "import login", "b.py": ""})
+    pack = pack_of(tried(trial, {"here": "here.py"}), own=["here.py"])
+    assert (pack.files.keys(), list(pack.own_modules)) == ({"train.py", "a.py", "b.py"}, ["here.py"])
+
+
+def test_a_folder_does_not_include_what_a_compiled_library_has_written_in_the_trial(trial):
+    write({"scores.csv": "", "rows.csv": "", "notes.txt": ""})
+    for name in ("train.py", "notes.txt"):
+        os.utime(name, (0, 0))
+    decision = decided(tried(trial, read=["rows.csv"], began=time.time() - 60), ["."])
+    assert (decision.sent.keys(), decision.undecided) == ({"train.py", "notes.txt"}, {"rows.csv"})
+
+
 def test_a_module_is_not_private_if_the_script_is_like_it(trial):
     write({"net.py": "", ".gitignore": "*.py"})
     assert "net.py" in pack_of(tried(trial, {"net": "net.py"})).files
+    write({"kit/a.py": ""})
+    for name in ("train.py", "kit/a.py", "kit"):  # as with umask 077
+        Path(name).chmod(0o700)
+    assert "kit/a.py" in pack_of(tried(trial, {"kit.a": "kit/a.py"})).files
 
 
 def test_the_longer_path_wins_and_a_folder_leaves_out_members_and_environments(trial):
