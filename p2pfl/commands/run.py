@@ -492,9 +492,11 @@ def _run_and_store(context: typer.Context, settings: "TrialSettings", wanted: Pa
 
 
 def _run_trial(settings: "TrialSettings", wanted: Path | None, *, debug: bool) -> tuple["Result", Path]:
+    from p2pfl.node.disk.placed_files import verify_own
     from p2pfl.trial.folder import trial_folder
     from p2pfl.trial.peers import start_fork_server
 
+    verify_own(Path.cwd())
     with trial_folder(wanted) as folder:
         start_fork_server()  # Its imports take another core while this process does its own.
         with without_collection():

@@ -112,7 +112,9 @@ class ScriptPack:
         """`modules`; for a pack of release 0.12.0, the names that follow from the paths."""
         if self.is_placed:
             return self.modules
-        return {module_name(name): name for name in self.files if name.endswith(".py")}
+        installed = {each.module for each in self.packages}  # `--with` may have added a file in a folder of that name.
+        names = [name for name in self.files if name.endswith(".py") and name.partition("/")[0] not in installed]
+        return {module_name(name): name for name in names}
 
     @property
     def namespaces(self) -> dict[str, str]:

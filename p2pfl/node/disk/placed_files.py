@@ -3,13 +3,15 @@
 A file of the member that is in the way waits in `STATE_FOLDER`, and comes back afterwards. That folder also says what
 was placed, and which scripts still need it: several may share a working folder, and any of them may be killed.
 
-Invariant: nothing is removed but a placed file whose content is still that which was sent.
+Invariant: nothing is removed but a placed file whose content is still that which was sent. A member's file is only
+renamed, since a copy could be cut short, or be left beside an original that cannot be removed.
 """
 
 import fcntl
 import hashlib
 import os
 import shutil
+import sys
 import uuid
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -56,10 +58,15 @@ def placed(folder: Path, files: Mapping[str, bytes | None], outputs: Collection[
     It also gets the folders in `outputs`. Yields the names of the member's files that wait in `ASIDE_FOLDER`.
 
     Raises:
-        InvalidConfig: it cannot be written, or another script runs there with other files of these names.
+        InvalidConfig: it cannot be written, a file that is in the way lies beyond a link, or another script runs there
+            with other files of these names.
     """
     state = folder / STATE_FOLDER
     wanted = {name: _ABSENT if content is None else _digest(content) for name, content in files.items()}
+    is_read_only = not os.access(folder, os.W_OK) and not state.exists()
+    if is_read_only and all(_digest_at(folder / name) == digest for name, digest in wanted.items()):
+        yield []
+        return
     with ExitStack() as cleanup:
         try:
             with _locked(state):
@@ -93,7 +100,24 @@ def give_back(folder: Path) -> None:
                 _remove_state(folder / STATE_FOLDER)
 
 
+def verify_own(folder: Path) -> None:
+    """Bring back what a killed start has moved aside. Raises `InvalidConfig` while a file still waits there."""
+    give_back(folder)
+    for name in _read(folder / STATE_FOLDER / _PLACED).files:
+        if os.path.lexists(folder / ASIDE_FOLDER / name):
+            raise InvalidConfig(
+                f"{folder / name}: a job runs in this working folder, and has moved your own file to {ASIDE_FOLDER}; "
+                "wait for its end"
+            )
+
+
 def _place(folder: Path, files: Mapping[str, bytes | None], digests: Mapping[str, str], more: Collection[str]) -> None:
+    for path in (folder / name for name in files):
+        if os.path.lexists(path) and not path.parent.resolve().is_relative_to(folder.resolve()):
+            raise InvalidConfig(
+                f"{path}: differs from the job's file, and lies outside the working folder, where others may use it; "
+                "move it away yourself, or start p2pfl run in another folder"
+            )
     record = folder / STATE_FOLDER / _PLACED
     before = _read(record)
     parents = {*more, *(str(parent) for name in (*files, *more) for parent in PurePosixPath(name).parents)}
@@ -107,7 +131,7 @@ def _place(folder: Path, files: Mapping[str, bytes | None], digests: Mapping[str
             aside = folder / ASIDE_FOLDER / name
             aside.parent.mkdir(parents=True, exist_ok=True)
             # If one waits already, a running script has changed the file that was placed for it.
-            shutil.move(folder / name, _beside(folder / name) if os.path.lexists(aside) else aside)
+            (folder / name).rename(_beside(folder / name) if os.path.lexists(aside) else aside)
         if content is not None:
             write_atomic(folder / name, content)
 
@@ -128,9 +152,10 @@ def _give_back(folder: Path) -> dict[str, str]:
             path.unlink()
         if os.path.lexists(aside):
             if os.path.lexists(path):  # The script has saved something there.
-                path.rename(_beside(path))
+                kept = path.rename(_beside(path))
+                sys.stderr.write(f"{path} was changed while it stood in for your own, and is now {kept.name}\n")
             path.parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(aside, path)
+            aside.rename(path)
     for name in () if needed else sorted(before.folders, reverse=True):
         shutil.rmtree(folder / name / "__pycache__", ignore_errors=True)
         with suppress(OSError):  # It has what the script has saved.

@@ -75,12 +75,19 @@ def start_of[AnyScript: Script | None](
     main = _main_name(pack, job.id)
     files = _files_to_place(pack, main) if pack.is_placed else {}
     if starts_main:  # An operator's command may run in another environment, with other packages.
-        return Start(script, code, {}, files, pack.folders)
+        return Start(script, code, _search_path(pack), files, pack.folders)
     if missing := package_warnings(job.terms()):
         raise InvalidConfig(missing[0])
     root = Path.cwd() if pack.is_placed else folder
     environment = {CODE: str(root), PACK: str((job.terms().files / SCRIPT_FILE).absolute())}
     return Start(pack.module if pack.is_module else root / main, code, environment, files, pack.folders)
+
+
+def _search_path(pack: ScriptPack) -> dict[str, str]:
+    """Return the environment in which plain Python finds the sites' own modules, and those of a `src` layout."""
+    folders = pack.import_folders if pack.own_modules else pack.import_folders[1:]
+    paths = [str(Path.cwd() / folder) for folder in folders]
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))} if paths else {}
 
 
 def _main_name(pack: ScriptPack, job: str) -> str:

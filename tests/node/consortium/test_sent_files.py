@@ -1,5 +1,6 @@
 """A sent script at a member: where its files are, which modules it imports, and what it leaves behind."""
 
+import errno
 import os
 import subprocess
 import sys
@@ -9,12 +10,13 @@ from unittest.mock import Mock
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.script_pack import ScriptPack
+from p2pfl.core.script_pack import Package, ScriptPack
 from p2pfl.node.consortium.followed_commands import following
 from p2pfl.node.disk import placed_files
 from p2pfl.node.disk.placed_files import give_back, placed
 from p2pfl.script import code_digests
 from p2pfl.script.launch import job_run
+from p2pfl.script.launch.carried import start_of
 from p2pfl.script.launch.follow import command_text
 from p2pfl.script.runner import JOB_SCRIPT
 from p2pfl.script.sent_modules import ModuleGuard, SentFinder
@@ -162,11 +164,73 @@ def test_scripts_share_a_working_folder_unless_their_files_differ(tmp_path):
     assert not any(tmp_path.iterdir())
 
 
-def test_what_a_script_writes_into_a_sent_file_is_kept(tmp_path):
+def test_what_a_script_writes_into_a_sent_file_is_kept(tmp_path, capsys):
     write({"a": "mine"}, tmp_path)
     with placed(tmp_path, {"a": b"sent", "b": b"sent"}):
         write({"a": "saved", "b": "saved"}, tmp_path)
     assert contents(tmp_path) == {"a": "mine", "a.changed-1": "saved", "b": "saved"}
+    assert "is now a.changed-1" in capsys.readouterr().err
+
+
+def test_a_file_that_cannot_be_moved_leaves_the_folder_as_it_was(tmp_path, monkeypatch):
+    def refusing(change):  # as for a file that is mounted into a container
+        def call(path, *rest):
+            if Path(path) == tmp_path / "b":
+                raise OSError(errno.EBUSY, "busy")
+            return change(path, *rest)
+
+        return call
+
+    write(own := {"a": "mine", "b": "mounted"}, tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", refusing(os.rename))
+        patch.setattr(os, "unlink", refusing(os.unlink))
+        with pytest.raises(InvalidConfig, match="busy"), placed(tmp_path, {"a": b"sent", "b": b"sent"}):
+            pass
+    assert contents(tmp_path) == own
+
+
+def test_a_file_beyond_a_link_is_not_replaced(tmp_path):
+    write({"store/a": "shared", "work/rows": ""}, tmp_path)
+    (tmp_path / "work/conf").symlink_to("../store")
+    with pytest.raises(InvalidConfig, match="outside the working"), placed(tmp_path / "work", {"conf/a": b"sent"}):
+        pass
+    with placed(tmp_path / "work", {"conf/a": b"shared", "conf/b": b"sent"}):
+        assert contents(tmp_path / "store") == {"a": "shared", "b": "sent"}
+    assert contents(tmp_path) == {"store/a": "shared", "work/rows": ""}
+
+
+def test_a_read_only_folder_that_has_the_sent_files_is_not_written(tmp_path, monkeypatch):
+    write({"a": "sent"}, tmp_path)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    with placed(tmp_path, {"a": b"sent"}):
+        assert os.listdir(tmp_path) == ["a"]  # noqa: PTH208
+
+
+def test_a_trial_does_not_take_a_jobs_file_for_the_members_own(tmp_path, monkeypatch, p2pfl):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("p2pfl.trial.folder.trial_folder", Mock(side_effect=InvalidConfig("it begins")))
+    write(own := {"train.py": "import p2pfl", "net.py": "mine"})
+    with monkeypatch.context() as killed:
+        killed.setattr(placed_files, "give_back", Mock())
+        with placed(tmp_path, {"net.py": b"sent"}):
+            assert "has moved your own file" in p2pfl("run", "train.py", code=2)
+    assert "it begins" in p2pfl("run", "train.py", code=2)
+    assert contents() == own
+
+
+def test_an_operators_command_finds_the_sites_own_modules_and_those_of_a_src_layout(send):
+    files = {"train.py": "import kit, this_site; print(this_site.name)", "src/kit/__init__.py": "", "this_site.py": ""}
+    job = send(files, {"kit": "src/kit/__init__.py", "this_site": "this_site.py"}, ["this_site.py"]).approve()
+    write({"this_site.py": "name = 'b'"})
+    start = start_of(job, None, ["python", "{job.code}/train.py"])
+    with start.with_files():
+        assert subprocess.check_output([sys.executable, start.code / "train.py"], env=start.environment) == b"b\n"
+
+
+def test_a_folder_of_a_pack_of_0_12_does_not_hide_a_package_that_its_trial_imported(tmp_path):
+    pack = ScriptPack("train.py", {"train.py": b"", "datasets/prepare.py": b""}, packages=(Package(module="datasets"),))
+    assert SentFinder(pack, tmp_path).find_spec("datasets") is None
 
 
 def test_the_members_files_come_back_after_a_killed_start(tmp_path, monkeypatch):
