@@ -119,7 +119,7 @@ class _Collection:
                 self._modules[module] = name
         if not isinstance(self._script, Path):
             self._modules[self._notes.main] = main
-        self._sort_used()
+        self._sort_used(main)
         self._add_named_modules()
         # A module that an import statement names, and that only some sites have used, may be either kind.
         doubtful = self._of_some_sites & self._files.keys()
@@ -135,7 +135,7 @@ class _Collection:
             doubtful=tuple(sorted(doubtful | self._project.private(self._files, unlike=main))),
             own=tuple(sorted(self._own)),
             written=tuple(sorted(self._written)),
-            others=self._others,
+            others={name: digest for name, digest in self._others.items() if name not in self._files},
             needs={name: tuple(sorted({one.package for one in each})) for name, each in self._imports.items()},
             named_by={name: tuple(sorted(importers)) for name, importers in self._named_by.items()},
             span=(self._began, time.time()),
@@ -174,8 +174,11 @@ class _Collection:
                 sites |= dict.fromkeys(names, users)
         return sites, only_listed
 
-    def _sort_used(self) -> None:
+    def _sort_used(self, main: str) -> None:
         sites, only_listed = self._sites_by_name()
+        # A search such as `glob("*.csv")` at the top also meets unrelated scripts, which may hold a password.
+        tops = {"", folder_of(main)} if isinstance(self._script, Path) else {""}
+        unrelated = set() if tops.isdisjoint(map(self._project.name_of, self._notes.listed)) else only_listed
         datasets = _crowded_folders([name for name in sites if not name.endswith(".py")])
         self._own |= datasets
         for name in sorted(sites.keys() - self._files.keys()):
@@ -187,7 +190,7 @@ class _Collection:
                 self._of_some_sites.add(name)
             elif self._is_written(name) or (content := self._bytes(name)) is None:
                 self._own.add(name)
-            elif not is_module:
+            elif not is_module or name in unrelated:
                 self._others[name] = "" if name in only_listed else hashlib.sha256(content).hexdigest()
             elif installed_version(path) is None:
                 self._add_module(name)

@@ -143,7 +143,8 @@ class Decision:
         needed = {package for name in self.sent for package in needs.get(name, ())}
         modules = self._origin.modules
         names = {name: module for module, name in modules.items()}
-        own_modules = [name for name in sorted(self.own) if name.endswith((".py", *EXTENSION_SUFFIXES))]
+        needed_own = sorted(self.own - self._origin.others.keys())
+        own_modules = [name for name in needed_own if name.endswith((".py", *EXTENSION_SUFFIXES))]
         # Sites have the folders of their data anyway, and their names are nobody's business.
         data = self.own - {*self._origin.written}
         data_folders = {*map(folder_of, data), *data, *self._own_paths()}

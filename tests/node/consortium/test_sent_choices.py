@@ -219,6 +219,14 @@ def test_nothing_is_sent_if_git_cannot_say_what_it_ignores(trial, monkeypatch, g
         pack_of(tried(trial, {"keys": "keys.py"}))
 
 
+def test_a_search_of_the_root_does_not_send_the_scripts_that_it_meets(trial):
+    write({"train.py": "if 0: import net", "net.py": "", "upload.py": "", "tools/export.py": ""})
+    tried(trial, listed=[".", "tools"])
+    assert decided(trial).undecided == {"upload.py", "tools/export.py"}
+    pack = pack_of(trial, ["tools"], ["upload.py"])
+    assert (pack.files.keys(), pack.own_modules) == ({"train.py", "net.py", "tools/export.py"}, {})
+
+
 def test_a_module_that_only_an_own_one_names_is_not_sent(trial):
     write({"train.py": "import here\nif 0: import a", "here.py": "if 0: import login, b", "a.py": "import b"})
     write({"login.py": "import vault", "vault.py": "import login", "b.py": ""})
