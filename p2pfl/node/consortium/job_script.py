@@ -132,7 +132,8 @@ def decide(
         # Another member's job must not choose which of this member's files leave it.
         sent = [name for name in script.files if job.proposer == file.me and not name.endswith(".py")]
         paths: dict[str, Choice] = dict.fromkeys(sent, "with its folder")
-        kept = Choices(paths=paths | dict.fromkeys(script.own_modules or (), "own"))
+        own: dict[str, Choice] = dict.fromkeys(script.own_modules or (), "own")
+        kept = Choices(paths=paths | own)
     decision.choose(kept or Choices(), with_paths, own_paths)
     return decision
 
