@@ -22,7 +22,7 @@ from p2pfl.script.comparison import Curve
 from p2pfl.script.mistakes.short_files import failed_save
 from p2pfl.script.role import EVENTS_FILE, Gate, Role
 from p2pfl.script.trial.batch_loop import BatchLoop
-from p2pfl.script.trial.units import Unit
+from p2pfl.script.units import Unit
 from p2pfl.script.warning import OF_PEER
 from p2pfl.trial.starter import Starter
 from p2pfl.trial.union import Collected

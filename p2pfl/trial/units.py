@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.core.text import printable
-from p2pfl.script.trial.units import other_unit_text
+from p2pfl.script.units import other_unit_text
 from p2pfl.trial.copies import Record
 from p2pfl.trial.results import NOT_COMPARABLE
 

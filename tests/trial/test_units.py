@@ -11,7 +11,7 @@ from p2pfl.core.terms import TrainingTerms
 from p2pfl.script.comparison import Comparison
 from p2pfl.script.frameworks import weights_of
 from p2pfl.script.links.alone.report import _other_unit
-from p2pfl.script.trial.units import measure_unit, metric_with_unit
+from p2pfl.script.units import measure_unit, metric_with_unit
 from p2pfl.trial.copies import Record
 from p2pfl.trial.results import NOT_COMPARABLE
 from p2pfl.trial.units import unit_warnings

@@ -42,7 +42,6 @@ from p2pfl.script.model.weights import Weights
 from p2pfl.script.optimizers.round_steps import RoundSteps
 from p2pfl.script.role import Role
 from p2pfl.script.saving import save_model
-from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.trial.baseline import BaselineLink, baseline_sum
 from p2pfl.script.trial.batch_loop import batch_loop
 from p2pfl.script.trial.buffer_watch import BufferWatch
@@ -50,7 +49,7 @@ from p2pfl.script.trial.imported import note_now
 from p2pfl.script.trial.own_estimators import name_later_estimators
 from p2pfl.script.trial.seeding import seed_generators
 from p2pfl.script.trial.sketch import sketch_of
-from p2pfl.script.trial.units import measure_unit, metric_with_unit
+from p2pfl.script.units import Measuring, measure_unit, metric_with_unit
 
 _INITIAL_WRITES = 8
 """An initialization writes a parameter at most so often, and each step of an optimizer once. A guess."""
@@ -164,7 +163,7 @@ class TrialLink:
         self._round_steps = RoundSteps()
         self._optimizers: set[type] = set()
         self._is_reseeded = False
-        self._probe: tuple[Weights, Evaluation] | None = None
+        self._probe: tuple[Weights, Measuring] | None = None
         self.before_training: Callable[[], None] = lambda: None
         self._buffers = BufferWatch(terms, {} if role.mode == "federated" else {**inner.initial_model(), **own_buffers})
         role.tell("watched", unchanged=self._buffers.unchanged)
@@ -181,7 +180,7 @@ class TrialLink:
             has_momentum = any(group.get("momentum") or group.get("betas", (0,))[0] for group in optimizer.param_groups)
             self._role.tell("stepped", is_sgd=is_sgd, has_momentum=has_momentum)
 
-    def probe_unit(self, weights: Weights, evaluation: Evaluation) -> None:
+    def probe_unit(self, weights: Weights, evaluation: Measuring) -> None:
         """For a script that has summed statistics: measure its main metric's unit after its first evaluation."""
         if self._role.mode != "centralized" and not (self._role.is_private or self._role.describes):
             self._probe = weights, evaluation

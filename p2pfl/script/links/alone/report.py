@@ -21,7 +21,7 @@ from p2pfl.script.comparison import ALL_SITES, Comparison, Curve, local_only, mo
 from p2pfl.script.federated_metrics import best_round_in, best_round_notes, own_metrics_in, shared_metrics_in
 from p2pfl.script.links.alone.plan import Plan
 from p2pfl.script.own_results import has_own_lists
-from p2pfl.script.trial.units import Unit, metric_with_unit, other_unit_text
+from p2pfl.script.units import Unit, metric_with_unit, other_unit_text
 
 
 @dataclass

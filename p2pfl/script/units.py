@@ -7,10 +7,10 @@ inputs, so its error is equal in both copies unless their targets differ.
 import math
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import FrameType
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -20,6 +20,14 @@ from p2pfl.script.model.weights import Weights
 
 _TOLERANCE = 1e-5
 _SCORE_WITH_UNIT = re.compile("psnr|lik|neg|minus|^-|reward", re.IGNORECASE)
+
+
+class Measuring(Protocol):
+    """What a trial needs of a script's `Evaluation`, which has the methods' descriptions."""
+
+    def measure(self) -> Mapping[str, float]: ...
+
+    def modes_of(self, names: Iterable[str]) -> Mapping[str, Mode]: ...
 
 
 class Unit(NamedTuple):
