@@ -5,13 +5,14 @@ chooses the best model. `benchmarks/script_mistakes.py` counts whom the threshol
 """
 
 import math
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from p2pfl.core.gain import Gain, gain_in, gain_of
+from p2pfl.core.gain import LEAST_POINTS, Gain, gain_in, gain_of
 from p2pfl.core.metric_kinds import Scale, has_threshold, is_loss, is_of_training_set, scales_of
-from p2pfl.core.metrics import Mode, may_have_classes, usual_mode
+from p2pfl.core.metrics import Mode, may_have_classes, plain_name, usual_mode
 from p2pfl.core.terms.shared import EXAMPLES
 
 Metrics = Mapping[str, float]
@@ -112,8 +113,8 @@ def check_result(
         return None
     drops = list(_drops(result, references, modes, scales, first))
     rejecting = [drop for drop in drops if _rejects(drop, untrained, first, is_clear=is_clear)]
-    if untrained and _has_moved_threshold(untrained, result, modes):
-        rejecting = [drop for drop in rejecting if not (drop.beside == "untrained" and _needs_threshold(drop))]
+    if untrained:
+        rejecting = [drop for drop in rejecting if not _has_moved_threshold(drop, untrained, result, modes)]
     if untrained and (drop := _where_untrained_wins(drops, untrained, best, result, modes)):
         is_certain = _is_clear(drop, is_clear) or _exceeds_on_enough(drop)
         if is_certain and _exceeds(drop, MUCH):
@@ -215,9 +216,22 @@ def _needs_threshold(drop: _Drop) -> bool:
     return has_threshold(name) and not is_loss(name) and may_have_classes(name) and drop.scale.kind != "signed"
 
 
-def _has_moved_threshold(untrained: Metrics, result: Metrics, modes: Mapping[str, Mode]) -> bool:
-    """Return whether anything is clearly better. With class weights, a useful model is right less often than none."""
-    return any(gain.outcome == "gains" for gain in _each_gain(untrained, result, modes))
+def _has_moved_threshold(drop: _Drop, untrained: Metrics, result: Metrics, modes: Mapping[str, Mode]) -> bool:
+    """Return whether a gain excuses a drop. With class weights, a useful model is right less often than none."""
+    if drop.beside != "untrained" or not _needs_threshold(drop):
+        return False
+    better = [gain.metric for gain in _each_gain(untrained, result, modes) if gain.outcome == "gains"]
+    if _is_mostly_wrong(drop.gain):  # Swapped labels, too, raise a recall or an F1 from 0.
+        return any(is_loss(name) or not has_threshold(name) for name in better)
+    return bool(better)
+
+
+def _is_mostly_wrong(gain: Gain) -> bool:
+    if gain.full is None:
+        return False
+    if gain.mode == "min":
+        return gain.after > gain.full / 2
+    return bool(re.search("acc|top1$", plain_name(gain.metric))) and gain.after < gain.full / 2
 
 
 def _where_untrained_wins(
@@ -240,10 +254,22 @@ def is_as_good(model: Metrics, other: Metrics, modes: Mapping[str, Mode]) -> boo
 
 def replaces_best(model: Metrics, best: Metrics, modes: Mapping[str, Mode], start: Metrics | None = None) -> bool:
     """Return whether a model is the new best one. None is that a continued job's `start` rejects in another metric."""
-    if not is_as_good(model, best, modes):
+    if not is_as_good(model, best, modes) or _loses_tie(model, best, modes):
         return False
     check = check_result(model, {}, modes, start=start)
     return check is None or not check.is_rejected
+
+
+def _loses_tie(model: Metrics, best: Metrics, modes: Mapping[str, Mode]) -> bool:
+    """Return whether the main rate has hardly moved, and the first metric that may measure something else is worse.
+
+    The accuracy of a rare outcome never moves. A ruined model would become the best one, and be compared with itself.
+    """
+    gains = [gain for name, mode in modes.items() if (gain := gain_of(best, model, {name: mode}))]
+    if not gains or gains[0].full is None or gains[0].size >= LEAST_POINTS / 100:
+        return False
+    others = (gain for gain in gains[1:] if not (is_loss(gain.metric) or (gain.full and usual_mode(gain.metric))))
+    return next((gain.size < 0 for gain in others), False)
 
 
 def untrained_wins(untrained: Metrics, model: Metrics, modes: Mapping[str, Mode]) -> bool:

@@ -207,3 +207,28 @@ def test_the_order_of_the_metrics_never_matters():
 @pytest.mark.parametrize("is_clear", [True, False])
 def test_a_paired_test_takes_the_place_of_the_test_of_chance(is_clear):
     assert is_rejected({"auc": 0.5}, {"auc": 0.7}, examples=60, is_clear=is_clear) == is_clear
+
+
+def test_a_recall_that_has_risen_from_0_excuses_no_model_that_is_mostly_wrong():
+    untrained = {"accuracy": 0.5, "recall": 0, "f1": 0, "loss": 0.69}
+    swapped = {"accuracy": 0.28, "recall": 0.28, "f1": 0.28, "loss": 1.1}
+    assert is_rejected(swapped, swapped, untrained, examples=2000)
+    assert not is_rejected(swapped | {"loss": 0.4}, swapped, untrained, examples=2000)
+    assert is_rejected({"error_rate": 0.72, "f1": 0.28}, untrained={"error_rate": 0.5, "f1": 0}, examples=2000)
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "after", "accuracy", "expected"),
+    [
+        ("gini", 0.8, 0.05, 0.96, False),
+        ("gini", 0.8, 0.05, 0.963, False),
+        ("mae", 1, 20, 0.96, False),
+        ("gini", 0.8, 0.81, 0.96, True),
+        ("gini", 0.8, 0.7, 0.98, True),
+        ("f1", 0.5, 0.3, 0.96, True),
+        ("loss", 0.1, 0.3, 0.96, True),
+    ],
+)
+def test_an_accuracy_that_stands_still_makes_no_ruined_model_the_best(name, before, after, accuracy, expected):
+    best, model = {"accuracy": 0.96, name: before}, {"accuracy": accuracy, name: after}
+    assert replaces_best(model, best, modes_of(model, better={"gini": "max"})) == expected
