@@ -320,8 +320,8 @@ class Session:
         while (request := self._exchange(message)) is not None:
             del message  # It may hold copies of the model, also on a GPU.
             self.watch.read_constants()
-            for warning in request.warnings:
-                show(warning)
+            for warning in request.warnings:  # Under member-level DP, they are about an update without noise.
+                show(warning, of_data=standing.hides_rows and self.terms.charter.budget is not None)
             if isinstance(request, Train):
                 message = yield from self._train(request)
                 stage = f"after round {request.round + 1} of {self.training.rounds}"

@@ -56,11 +56,19 @@ def warn_of_data(warning: Mistake) -> None:
         sys.stderr.write(f"{warning}\n")
 
 
-def show(text: str, caller: str = "p2pfl.join") -> None:
-    """Pass on a warning of the peer. At a member, the peer stores these itself, and takes back those that are over."""
+def show(text: str, caller: str = "p2pfl.join", *, of_data: bool = False) -> None:
+    """Pass on a warning of the peer. At a member, the peer stores these itself, and takes back those that are over.
+
+    With `of_data`, it never ends the script, as in `warn_of_data`.
+    """
     if own_role() is not None:
         record(Mistake(OF_PEER, *problem_and_advice(text), caller))
-    warn_at_script(f"{caller}: {text}")
+    try:
+        warn_at_script(f"{caller}: {text}")
+    except UserWarning:
+        if not of_data:
+            raise
+        sys.stderr.write(f"{caller}: {text}\n")
 
 
 def record(mistake: Mistake) -> None:

@@ -1,5 +1,7 @@
 """Masked sums hold a model whatever the size of its values, or training says what is wrong."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 import torch
@@ -119,6 +121,14 @@ def test_a_parameter_that_leaves_the_range_ends_the_round():
         RoundFailed, match=r"round 1: 1.weight reached .* beyond averaging.clip = 64, so secure aggregation would"
     ):
         one.train(one.begin(one.start()), 0)
+
+
+def test_under_member_level_dp_it_ends_no_round_since_one_row_may_be_the_cause():
+    charter = Mock(averaging=TERMS[32], budget=object(), hides_failures=False, has_own_ranges=False)
+    encoding = SumEncoding(SumTerms.of(charter), nn.Linear(1, 1), VectorLayout(2))
+    _, note = encoding.sent(np.float32([0, 70]), np.float32([0, 0]), 0, np.float32([]))
+    assert "cuts it off" in note
+    assert encoding.cut_off.name == "bias"
 
 
 def test_an_average_beyond_the_range_ends_nobodys_run():

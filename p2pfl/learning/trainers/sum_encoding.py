@@ -54,6 +54,7 @@ class SumTerms:
         hides_failures: whether a round that fails gives the update 0, and an evaluation that fails no metrics. This is
             for differential privacy by noise in sums. That noise is added after the local steps, so a visible failure
             of the steps would reveal something about the examples.
+        hides_cut_off: whether a value beyond the clip fails no round, because that would show the exact steps.
         join_round: see `Charter.join_round`.
         rounds: how many the job has; 0 outside a job.
         shares_moments: see `Charter.shares_moments`.
@@ -65,6 +66,7 @@ class SumTerms:
     has_table: bool = False
     measures_once: bool = False
     hides_failures: bool = False
+    hides_cut_off: bool = False
     join_round: int | None = None
     shares_moments: bool = False
     rounds: int = 0
@@ -80,6 +82,7 @@ class SumTerms:
             measures_once=charter.task.all_member_rounds > 0,
             # DP-SGD copes with any example, and whatever fails after it has seen only noisy gradients.
             hides_failures=charter.hides_failures and not charter.hides_examples,
+            hides_cut_off=charter.budget is not None and not charter.hides_failures,
             join_round=charter.join_round,
             rounds=charter.rounds,
             shares_moments=charter.shares_moments,
@@ -200,7 +203,7 @@ class SumEncoding:
         cut_off = CutOff(names[position], float(sent[position]), clip)
         todo = f"scale the task's inputs and targets, or {cut_off.advice}"
         # In the first round, no average has come yet, so only this member's own steps have changed the model.
-        if round == 0 and any(abs(start[each]) < clip / 2 for each in of_parameters):
+        if round == 0 and not self._terms.hides_cut_off and any(abs(start[each]) < clip / 2 for each in of_parameters):
             raise RoundFailed(f"{round_text(round)}: {cut_off}, so secure aggregation would cut it off; {todo}")
         if of_parameters:
             self.cut_off = cut_off

@@ -86,11 +86,11 @@ def test_only_an_update_that_no_sum_can_take_is_refused(start, trained, round, c
     assert reason is None if fault is None else fault in reason
 
 
-def fault_of(initial, start, trained, round, clip_norm=0, privacy=None, clip=64.0):
+def fault_of(initial, start, trained, round, clip_norm=0, privacy=None, clip=64.0, budget=None, **options):
     training = TrainingTerms(clip_norm=float(clip_norm))
-    charter = SimpleNamespace(averaging=AveragingTerms(clip=clip), training=training, privacy=privacy)
+    charter = SimpleNamespace(averaging=AveragingTerms(clip=clip), training=training, privacy=privacy, budget=budget)
     first, before, after = ({"w": RawTensor.of(np.array([0.0, value]))} for value in (initial, start, trained))
-    return update_fault(Train(round, before), TrainAnswer(None, after), charter, Summed(["w"], first, clip))
+    return update_fault(Train(round, before), TrainAnswer(None, after), charter, Summed(["w"], first, clip), **options)
 
 
 @pytest.mark.parametrize(
@@ -108,6 +108,12 @@ def test_the_clip_that_a_refusal_advises_takes_the_weight():
 
 def test_under_dp_no_row_can_stop_a_script_by_a_weight_beyond_the_clip_after_the_first_round():
     assert fault_of(0, 60, 70, round=5, privacy=object()) is None
+
+
+def test_under_member_level_dp_not_in_the_first_round_either_unless_the_script_is_alone():
+    assert fault_of(0, 0, 70, round=0, privacy=object(), budget=object()) is None
+    assert fault_of(0, 0, 70, round=0, privacy=object(), budget=object(), is_alone=True)
+    assert fault_of(0, 0, 70, round=0, privacy=object())
 
 
 @pytest.mark.parametrize(("algorithm", "is_named"), [("exact-diffusion", True), ("spectral-diffusion", False)])

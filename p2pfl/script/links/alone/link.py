@@ -93,7 +93,7 @@ class AloneLink(LocalLink):
         names = [name for name in parameters if not is_personal(self._charter, name) and name not in self._own]
         initial = self.initial_model()
         summed = Summed(names, initial, self._charter.averaging.clip)
-        if fault := update_fault(Train(0, initial), answer, self._charter, summed):
+        if fault := update_fault(Train(0, initial), answer, self._charter, summed, is_alone=True):
             raise RoundFailed(f"p2pfl.join: the job would end this script with: {fault}")
 
     def _check_evaluation(self, answer: Evaluated) -> None:

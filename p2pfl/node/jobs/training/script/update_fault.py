@@ -45,9 +45,11 @@ class Summed:
         return self._largest_centers[name]
 
 
-def update_fault(request: Train, answer: TrainAnswer, charter: Charter, summed: Summed) -> str | None:
-    """Return why the peer refuses an update; None if it takes it."""
-    fault = _fault(request, answer, charter, summed)
+def update_fault(
+    request: Train, answer: TrainAnswer, charter: Charter, summed: Summed, *, is_alone: bool = False
+) -> str | None:
+    """Return why the peer refuses an update; None if it takes it. If the script `is_alone`, no member sees a stop."""
+    fault = _fault(request, answer, charter, summed, is_alone=is_alone)
     return None if fault is None else f"the peer has refused the update of {round_text(request.round)}: {fault}"
 
 
@@ -55,7 +57,7 @@ def _magnitude(values: NDArray[Any]) -> float:
     return float(magnitude(values) if values.dtype == np.float32 else np.abs(extremes(values)).max())
 
 
-def _fault(request: Train, answer: TrainAnswer, charter: Charter, summed: Summed) -> str | None:
+def _fault(request: Train, answer: TrainAnswer, charter: Charter, summed: Summed, *, is_alone: bool) -> str | None:
     if answer.loss is not None and not math.isfinite(answer.loss):
         return f"training diverged, and the loss is {answer.loss}; {_advice_on_divergence(request, charter)}"
     length = sum(moments_length(request.tensors[name].shape) for name in request.moment_names)
@@ -69,7 +71,9 @@ def _fault(request: Train, answer: TrainAnswer, charter: Charter, summed: Summed
             if not largest[name] <= _LARGEST and np.isfinite(request.tensors[name].numbers()).all():
                 return f"training diverged, and {name} is not finite; {_advice_on_divergence(request, charter)}"
     # Under DP, the others would learn from a stop that a row has moved a weight. Such a result is refused at the end.
-    if charter.averaging.masks == "off" or (request.round > 0 and charter.privacy is not None):
+    # Only DP-SGD's first update may stop a script, since it has its noise already.
+    hides_stop = charter.privacy is not None and not is_alone and (request.round > 0 or charter.budget is not None)
+    if charter.averaging.masks == "off" or hides_stop:
         return None
     if (cut_off := _cut_off(request, answer, charter, summed, largest)) is None:
         return None
