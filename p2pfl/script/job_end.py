@@ -63,9 +63,12 @@ class JobEnd:
         self._has_ended = True
         if outcome.check_line and session.is_first_rank:
             sys.stderr.write(f"p2pfl.join: {outcome.check_line}\n")
-        if outcome.fault is not None:
+        told: set[str] = set()
+        while (fault := outcome.fault) is not None and fault.kind not in told:
             self._has_rejected = True
-            self._reject(outcome.fault)
+            told.add(fault.kind)
+            self._reject(fault)
+            outcome = session.link.outcome()  # If that kind is allowed, another fault may follow.
 
     def verify_result(self) -> None:
         """At the loop's end, raise if the job's result is unusable, and no launcher would tell. A series goes on."""

@@ -98,6 +98,14 @@ def test_under_dp_only_what_no_row_causes_stops_a_script_that_has_joined(monkeyp
         run_with(peer_of(2), lambda: stop(BY_CODE))
 
 
+def test_under_member_level_dp_no_filter_raises_a_warning_about_the_update(monkeypatch, capsys):
+    give_dp(monkeypatch, budget=object())
+    peer = peer_of(2)
+    peer.of_train = {"warnings": ["bias reached 70"]}
+    run_with(peer, lambda: None)
+    assert "bias reached 70" in capsys.readouterr().err
+
+
 def test_under_dp_replaced_frozen_weights_stop_a_script_before_its_hello(monkeypatch):
     give_dp(monkeypatch)
     model = torch.nn.Sequential(torch.nn.Linear(70, 70).requires_grad_(False), torch.nn.Linear(70, 1))
@@ -177,6 +185,15 @@ def test_without_a_launcher_the_end_of_the_loop_raises_what_is_wrong_with_the_re
     with pytest.warns(p2pfl.ScriptWarning), pytest.raises(ScriptStopped, match="--allow untrained-result"):
         run_with(peer, lambda: None)
     assert len(peer.answers) == 2
+
+
+@pytest.mark.allow("worse-result")
+def test_a_fault_of_the_result_follows_one_that_is_allowed(monkeypatch):
+    peer = peer_of(2)
+    faults = [Mistake(kind, "it is bad", "") for kind in ("worse-result", "few-averages", "few-averages")]
+    monkeypatch.setattr(peer, "outcome", lambda: Outcome(faults.pop(0)))
+    with pytest.warns(p2pfl.ScriptWarning), pytest.raises(ScriptStopped, match="--allow few-averages"):
+        run_with(peer, lambda: None)
 
 
 LATE = """

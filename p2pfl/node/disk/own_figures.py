@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from p2pfl.core.metric_kinds import modes_of
 from p2pfl.core.metrics import Mode
 from p2pfl.node.disk.script_notes import LateMetrics, read_note
 from p2pfl.node.disk.store import make_folder, replace_durably
@@ -63,7 +64,11 @@ def read_figures(run: Path) -> OwnFigures:
     """Return the figures in a run folder; empty ones if the file is missing or damaged."""
     figures = OwnFigures()
     with suppress(OSError, ValueError, TypeError):
-        figures = OwnFigures(**json.loads((run / FIGURES_FILE).read_bytes()))
+        stored = json.loads((run / FIGURES_FILE).read_bytes())
+        figures = OwnFigures(**stored)
+        if "lowest" not in stored:  # Up to 0.12.0, only the first decided, and the rest had names such as `kl_loss`.
+            first = dict(list(figures.modes.items())[:1])
+            figures = replace(figures, modes=first | modes_of(figures.modes.keys() - first.keys()))
     with suppress(OSError, ValueError, TypeError, KeyError):  # 0.11.0 and earlier have noted this in another file.
         figures = replace(figures, continues=json.loads((run / "losses.json").read_bytes())["continues"])
     if not figures.last and (late := read_note(run, LateMetrics)):

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.metric_kinds import modes_of
+from p2pfl.core.metric_kinds import is_of_training_set, modes_of
 from p2pfl.core.metrics import Mode, plain_name
 from p2pfl.core.terms import TrainingTerms
 from p2pfl.core.terms.shared import EXAMPLES
@@ -58,5 +58,5 @@ class Directions:
         names = {*returned.entries, *returned.local} - {EXAMPLES}
         if names and not self._has_verified:
             self._has_verified = True
-            if not self.modes_of(names, training):
+            if all(map(is_of_training_set, self.modes_of(names, training))):  # The job may monitor one of those.
                 stop(nothing_can_reject(names, returned.local))

@@ -77,3 +77,9 @@ def test_an_allowed_result_is_usable_and_keeps_its_line(tmp_path):
     add_mistake(tmp_path, Mistake("unchecked-result", "a problem", "", outcome="allowed"))
     assert result_fault(tmp_path, CHARTER) is None
     assert scope_of(tmp_path).line.startswith(NOT_CHECKED)
+
+
+def test_a_monitored_figure_of_the_training_set_is_no_check(tmp_path):
+    ended(tmp_path, {"train_loss": 1})
+    note_figures(tmp_path, modes=modes_of(["train_loss"], "train_loss", "min"))
+    assert result_fault(tmp_path, CHARTER).advice.endswith("on held-out rows; then train again")

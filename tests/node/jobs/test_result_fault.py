@@ -14,6 +14,7 @@ from safetensors.numpy import save_file
 from p2pfl.core.cut_off import CutOff
 from p2pfl.core.trace import TOO_FEW_TRAINED, RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.node.disk.mistakes_file import Mistake, add_mistake
 from p2pfl.node.disk.own_figures import FIGURES_FILE, note_figures
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE, OWN_BEST_FILE, STOPS_FILE
 from p2pfl.node.jobs.training.ending import REJECTED
@@ -119,3 +120,20 @@ def test_a_result_with_a_weight_that_was_cut_off_is_refused_also_for_a_task(tmp_
     LocalTraining(trainer, 100, note_cut_off=partial(note_cut_off, tmp_path)).train(1, np.zeros(1), 1.0, True)
     assert fault() == "weight-cut-off"
     assert "--set averaging.clip=1024" in result_fault(tmp_path, pump.charter).advice
+
+
+@pytest.mark.parametrize(("name", "kind"), [("kl_loss", None), ("mse", "worse-result")])
+def test_a_term_that_training_raises_rejects_no_stored_result_of_0_12(tmp_path, fault, name, kind):
+    last = {"loss": 100, name: 25, "examples": 1000}
+    stored = {"modes": {"loss": "min", name: "min"}, "initial": {"loss": 500, name: 1}, "best": last, "last": last}
+    (tmp_path / FIGURES_FILE).write_text(json.dumps(stored | {"is_judged": True}))
+    assert fault() == kind
+
+
+def test_an_allowed_fault_hides_no_other(tmp_path, fault):
+    note_figures(tmp_path, modes={"accuracy": "max"}, best={"accuracy": 0.9}, last={"accuracy": 0.6})
+    note_cut_off(tmp_path, CutOff("bias", 70.0, 64.0))
+    for kind in ("worse-result", "weight-cut-off"):
+        assert fault() == kind
+        add_mistake(tmp_path, Mistake(kind, "a problem", "", outcome="allowed"))
+    assert fault() == "worse-result"

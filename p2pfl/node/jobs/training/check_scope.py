@@ -6,10 +6,10 @@ All of it depends on this member's rows, and so never leaves the member.
 import json
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from p2pfl.core.metric_kinds import can_judge, modes_of
+from p2pfl.core.metric_kinds import can_judge, is_of_training_set, modes_of
 from p2pfl.core.terms.shared import EXAMPLES
 from p2pfl.core.text import printable
 from p2pfl.node.disk.mistakes_file import Mistake
@@ -102,9 +102,11 @@ def unchecked_fault(run: Path) -> Mistake | None:
     if note is None or note.source != "script" or not _is_evaluated(run, figures):
         return None
     modes = figures.modes or modes_of(figures.last, better=note.better)  # Its script may have missed all rounds.
-    if _names(figures) and not modes:
-        return nothing_can_reject(_names(figures))
-    return None if modes.keys() & _finite(figures) else _NO_FIGURE
+    held_out = {name for name in modes if not is_of_training_set(name)}  # The job may monitor any.
+    if _names(figures) and not held_out:
+        mistake = nothing_can_reject(_names(figures))
+        return replace(mistake, advice=f"{mistake.advice}; then train again")  # No best model was kept.
+    return None if held_out & _finite(figures) else _NO_FIGURE
 
 
 def needs_evaluation(run: Path) -> bool:

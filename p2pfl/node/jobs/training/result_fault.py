@@ -3,6 +3,8 @@
 All of it depends on this member's rows, and so never leaves the member.
 """
 
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
@@ -52,22 +54,29 @@ OF_RESULT = {UNCHECKED} | {each.kind for each in (CUT_OFF, FEW_AVERAGES, UNTRAIN
 
 
 def result_fault(run: Path, charter: Charter) -> Mistake | None:
-    """Return what is wrong with the model that a training has left in `run`; None if nothing is known."""
+    """Return what is wrong with the model that a training has left in `run`; None if nothing is known.
+
+    A fault that the run's script has allowed hides no other.
+    """
     if charter.is_script and not charter.training.rounds:
         return None
+    return min(_faults(run, charter), key=partial(is_allowed, run), default=None)
+
+
+def _faults(run: Path, charter: Charter) -> Iterator[Mistake]:
     figures = read_figures(run)
     has_stops = (run / STOPS_FILE).exists()  # Only a script's run has that file.
     check = check_of(figures) if has_stops or figures.is_judged else None
-    if check is not None and check.is_rejected:  # First, so that allowing another kind does not hide it.
+    if check is not None and check.is_rejected:
         worse = WORSE if may_have_classes(check.gain.metric) else WORSE_WITHOUT_CLASSES
         better = better_model(run, charter, check.gain.metric)
-        return worse.format(decline=decline_text(check, figures), better=better.advice if better else NO_BETTER_MODEL)
+        yield worse.format(decline=decline_text(check, figures), better=better.advice if better else NO_BETTER_MODEL)
     if cut_off := next((each for each in read_mistakes(run) if each.kind == CUT_OFF.kind), None):
-        return cut_off
+        yield cut_off
     if has_stops and (fault := _lack_of_training(run, charter, continues=figures.continues)):
-        return fault
-    unchecked = unchecked_fault(run)
-    return None if is_allowed(run, unchecked) else unchecked  # Nothing else speaks against that result.
+        yield fault
+    if (unchecked := unchecked_fault(run)) and not is_allowed(run, unchecked):  # Nothing speaks against that result.
+        yield unchecked
 
 
 def model_in_place(run: Path, charter: Charter) -> BetterModel | None:
