@@ -1,7 +1,8 @@
 """Finds a trainer's loss that is not made of one term for each row, and that DP-SGD would so change in silence.
 
-With such terms, the gradient of the batch (a, b) is the mean of those of (a, a) and (b, b), whether they are summed or
-averaged, and with any penalty on the weights. The rows a and b are synthetic, so no row's values decide on a refusal.
+With such terms, the gradient of the batch (a, b, c) is the mean of those of (a, a, a), (b, b, b) and (c, c, c), whether
+they are summed or averaged, and with any penalty on the weights. The rows are synthetic, so no row's values decide on a
+refusal. Two of them share a label, since a triplet loss and Cox's partial likelihood may otherwise have no term.
 """
 
 from collections.abc import Mapping
@@ -31,7 +32,7 @@ def coupling_of(model: nn.Module, row: Nested) -> Coupling:
     if any(tensor.shape[:1] != (1,) for tensor in tensors(row)):
         return "none"  # Its rows are not along the first dimension.
     device = parameters[0].device
-    first, second = (on_tensors(partial(_made_up, number, device), row) for number in (0, 1))
+    made_up = [on_tensors(partial(_made_up, number, device), row) for number in range(3)]
     # A model may reject synthetic rows. `PrivateRounds` reports one that fails for all rows.
     with suppress(Exception), in_mode(model, training=False):
         isolated = IsolatedModel(model, parameters, own_loss)
@@ -41,19 +42,21 @@ def coupling_of(model: nn.Module, row: Nested) -> Coupling:
                 gradients, _, _ = isolated.gradient((_joined(*rows), None))
             return torch.cat([part.flatten().float() for part in gradients])
 
-        mixed = gradient(first, second)
+        mixed = gradient(*made_up)
         if not mixed.isfinite().all() or not mixed.any():
             return "none"
-        if not (gradient(first).any() or gradient(second).any()):  # as with a contrastive loss
+        if not any(gradient(each).any() for each in made_up):  # as with a contrastive loss
             return "terms"
-        if _differs(mixed, gradient(first, second, seed=1)):  # A random loss cannot be compared.
+        if _differs(mixed, gradient(*made_up, seed=1)):  # A random loss cannot be compared.
             return "none"
-        return _coupling_in(mixed, torch.stack([gradient(first, first), gradient(second, second)]))
+        return _coupling_in(mixed, torch.stack([gradient(each, each, each) for each in made_up]))
     return "none"
 
 
 def _coupling_in(mixed: Tensor, pure: Tensor) -> Coupling:
-    """Compare the gradient of (a, b), [values], with those of (a, a) and (b, b), [2, values]."""
+    """Compare the gradient of different rows, [values], with those of equal ones, [3, values]."""
+    if vector_norm(pure.nan_to_num(), dim=1).max() < _TOLERANCE * vector_norm(mixed):  # No mean of them is so long.
+        return "terms"
     limit = _TOLERANCE * max(vector_norm(pure, dim=1).max(), vector_norm(mixed))
     if not pure.isfinite().all() or vector_norm(mixed - pure.mean(0)) <= limit:
         return "none"
@@ -67,13 +70,13 @@ def _differs(one: Tensor, other: Tensor) -> bool:
 
 
 def _made_up(number: int, device: torch.device, like: Tensor) -> Tensor:
-    """Return the values of the synthetic row 0 or 1."""
+    """Return the values of the synthetic row 0, 1 or 2."""
     if like.is_floating_point():
         values = torch.rand(like.shape, generator=torch.Generator().manual_seed(number), device="cpu")
     elif like.numel() == 1:
-        values = torch.full(like.shape, number, device="cpu")
+        values = torch.full(like.shape, min(number, 1), device="cpu")
     else:  # The rows differ in their tokens, and no mask hides all of them.
-        values = ((torch.arange(like.numel(), device="cpu") + number) % 2).reshape(like.shape)
+        values = ((torch.arange(like.numel(), device="cpu") // max(number, 1) + number) % 2).reshape(like.shape)
         values[..., :2] = 1
     return send(values.to(like.dtype), device)
 
