@@ -1,6 +1,6 @@
 """Presents a trainer's loss of one row as a model that returns its own loss, which DP-SGD knows how to isolate."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -43,13 +43,14 @@ class TrainerLoss(nn.Module, Bounded):
         self._loss_of = loss_of
         self._optimizers = optimizers
         self._unsearched = unsearched
-        self._holders = [*holders, *map(vars, schedules)]
+        self._holders = [*holders, *(vars(part) for each in schedules for part in _parts_of(each))]
         self._scorers = frozenset(id(each) for each in model.modules() if next(each.parameters(), None) is not None)
         self._groups: list[dict[str, Any]] = []
 
     def unsearched(self) -> Iterable[object]:
         """See `Bounded`. A restart gives the optimizers new groups, so these are looked up before each search."""
-        self._groups = [group for each in self._optimizers for group in each.param_groups]
+        # In place, or an outer search would report a change.
+        self._groups[:] = [group for each in self._optimizers for group in each.param_groups]
         return [*self._unsearched(), *self._optimizers]
 
     def forward(self, batch: Nested, labels: Tensor | None = None) -> dict[str, Tensor]:
@@ -83,6 +84,13 @@ class TrainerLoss(nn.Module, Bounded):
     def _settings(self) -> dict[tuple[int, str], float]:
         groups = enumerate(self._groups)
         return {(at, name): value for at, group in groups for name, value in group.items() if isinstance(value, float)}
+
+
+def _parts_of(schedule: Any) -> Iterator[Any]:
+    """Yield a schedule, and those that it chains. The search for state does not enter torch's objects by itself."""
+    yield schedule
+    for inner in getattr(schedule, "_schedulers", ()):
+        yield from _parts_of(inner)
 
 
 def arguments_of(collate: Callable[[list[Any]], Nested]) -> Callable[[list[Any]], dict[str, Nested]]:
