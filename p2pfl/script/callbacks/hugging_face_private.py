@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +24,7 @@ from p2pfl.script.callbacks.private_job import PrivateJob
 from p2pfl.script.callbacks.private_loader import stand_in_loader
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.model.leaves import is_instance
-from p2pfl.script.privacy.rules import refusal
+from p2pfl.script.privacy.rules import READY_MADE, refusal
 from p2pfl.script.privacy.trainer_loss import TrainerLoss
 from p2pfl.script.warning import Mistake, warn_of_data
 
@@ -48,7 +48,7 @@ class PrivateTrainer:
     def __init__(self, trainer: Any, folder: str | Path | None, options: Mapping[str, Any], undo: ExitStack) -> None:
         _verify_settings(trainer)
         self._trainer = trainer
-        self._own_evaluate = trainer.evaluate
+        self._own_methods = {"evaluate": trainer.evaluate, "predict": trainer.predict}
         self._loss: TrainerLoss
         args = trainer.args
         loader = _own_loader(trainer)
@@ -65,9 +65,8 @@ class PrivateTrainer:
         stand_in = stand_in_loader(job.steps, loader.batch_size or 1, dict)
         undo.enter_context(replacing(args, **settings))
         undo.enter_context(replacing(trainer.callback_handler, callbacks=others))
-        undo.enter_context(
-            replacing(trainer, get_train_dataloader=lambda: stand_in, training_step=self._step, evaluate=self._print)
-        )
+        undo.enter_context(replacing(trainer, get_train_dataloader=lambda: stand_in, training_step=self._step))
+        undo.enter_context(replacing(trainer, evaluate=self._print, predict=_refuse_prediction))
 
     def prepare(self, keep: list[Any]) -> None:
         """Do `PrivateJob.prepare`, once the trainer has made its optimizer and its schedule."""
@@ -87,8 +86,8 @@ class PrivateTrainer:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Give the trainer its own `evaluate` back, and afterwards undo what that has written into it."""
-        with replacing(self._trainer, evaluate=self._own_evaluate), without_traces(self._loss):
+        """Give the trainer its own `evaluate` and `predict` back, and afterwards undo what they have written."""
+        with replacing(self._trainer, **self._own_methods), without_traces(self._loss):
             yield
 
     def _step(self, model: nn.Module, *_: Any, **__: Any) -> Tensor:
@@ -115,6 +114,11 @@ class PrivateTrainer:
 
 def _ignore(*_: Any, **__: Any) -> None:
     pass
+
+
+def _refuse_prediction(*_: Any, **__: Any) -> NoReturn:
+    """Refuse before any row is read. A bad one would end the round, and the caller needs results, which could steer."""
+    raise refusal("trainer.predict during the training", "call it after train(), or in HuggingFaceCallback(evaluate=)")
 
 
 def _loss_of_row(trainer: Any, model: nn.Module) -> Callable[[Any], Tensor]:
@@ -164,8 +168,7 @@ def _verify_settings(trainer: Any) -> None:
         raise refusal("hyperparameter_search", "call train() with fixed settings")
     if trainer.lr_scheduler is not None and not trainer._created_lr_scheduler:
         raise refusal(
-            "a ready-made schedule, whose length may follow from the number of rows",
-            "give optimizers=(optimizer, None), and set lr_scheduler_type or override create_scheduler",
+            READY_MADE, "give optimizers=(optimizer, None), and set lr_scheduler_type or override create_scheduler"
         )
     if getattr(args, "packing", False):
         raise refusal("packing, which joins rows", "set packing=False")

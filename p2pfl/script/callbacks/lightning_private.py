@@ -4,6 +4,7 @@ Its loop stays, with the optimizer, the schedules, the clipping and the checkpoi
 loader, and its backward pass only sets the noisy gradients, for which `training_step` gets one row at a time.
 """
 
+import gc
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +25,7 @@ from p2pfl.script.callbacks.private_job import PrivateJob
 from p2pfl.script.callbacks.private_loader import NoRows, stand_in_loader, with_lengths_of
 from p2pfl.script.callbacks.replacing import replacing
 from p2pfl.script.privacy.model_guard import FOLLOWS_METRIC
-from p2pfl.script.privacy.rules import refusal
+from p2pfl.script.privacy.rules import READY_MADE, refusal
 from p2pfl.script.privacy.trainer_loss import TrainerLoss
 from p2pfl.script.stops import stop
 from p2pfl.script.warning import Mistake, warn_of_data
@@ -74,8 +75,11 @@ class PrivateFit:
         if self._is_overridden("on_train_epoch_end"):
             hooks["on_train_epoch_end"] = partial(_end_epoch, module)
         undo.enter_context(replacing(module, **hooks))
+        earlier = gc.get_objects()  # Schedules have no common class, and none tells when it was made.
         with with_lengths_of(stand_in, loader.dataset):
             trainer.strategy.setup_optimizers(trainer)
+        if not {id(each.scheduler) for each in trainer.lr_scheduler_configs}.isdisjoint(map(id, earlier)):
+            raise refusal(READY_MADE, "make it in configure_optimizers")
         self._verify_optimizers()
 
     def prepare(self, keep: list[Any]) -> None:
@@ -150,6 +154,10 @@ class PrivateFit:
         off = [each for name in _SWITCHED_OFF for each in self._callbacks_of(name)]
         names = [type(each).__name__ for each in off]
         undo.enter_context(replacing(trainer, callbacks=[each for each in trainer.callbacks if each not in off]))
+        for each in trainer.callbacks:
+            is_own = not type(each).on_train_epoch_end.__module__.startswith(self._library.__name__)
+            if is_own and each not in self._callbacks_of("Checkpoint"):  # A checkpoint that fails must still raise.
+                undo.enter_context(replacing(each, on_train_epoch_end=partial(_end_epoch, each)))
         for checkpoint in self._callbacks_of("ModelCheckpoint"):
             undo.enter_context(replacing(checkpoint, _save_on_train_epoch_end=True))
             if checkpoint.monitor is not None:
@@ -207,10 +215,10 @@ def _call_batch_hook(module: Any, name: str, batch: Any, *arguments: Any) -> Any
     return batch if isinstance(batch, NoRows) else type(module)._call_batch_hook(module, name, batch, *arguments)
 
 
-def _end_epoch(module: Any) -> None:
-    """Call the module's hook. Many average a list of losses there, which DP-SGD leaves empty."""
+def _end_epoch(owner: Any, *arguments: Any) -> None:
+    """Call the hook of a module or a callback. Many read losses or metrics there, which DP-SGD withholds."""
     try:
-        type(module).on_train_epoch_end(module)
+        type(owner).on_train_epoch_end(owner, *arguments)
     except P2pflError:
         raise
     except Exception as error:  # noqa: BLE001 - the script's code, in a round that is paid for

@@ -25,6 +25,7 @@ NO_HELD_OUT = (
     "p2pfl.join: this job evaluates with DP; before the loop write federation.private(train_set, loss=..., "
     "held_out=validation_set), or give the trainer's callback held_out=, which is [] at a member without such rows"
 )
+READY_MADE = "a ready-made schedule, whose length may follow from the number of rows"
 BOTH_PERSONS = "federation.private: with held_out=, give both persons= and held_out_persons=, or neither"
 ROWS_NOT_COUNTED = Mistake(
     "rows-not-counted", "some rows of held_out= are not in the metrics: {reason}", "", caller="federation.private"
