@@ -45,9 +45,12 @@ def as_given(model: Any) -> Any:
     return model.given if is_instance(model, "p2pfl.script.model.modules", "Modules") else model
 
 
-def link_for(weights: Weights, folder: Path, job: str | None) -> AbstractContextManager[Link]:
-    """Return the context of the link to a member's peer. The ranks of `torch.distributed` share one."""
-    if is_torch_model(weights.model) and has_several_ranks():
+def link_for(weights: Weights | None, folder: Path, job: str | None) -> AbstractContextManager[Link]:
+    """Return the context of the link to a member's peer. The ranks of `torch.distributed` share one.
+
+    Without `weights`, it is one process's own, and serves only to read the terms.
+    """
+    if weights is not None and is_torch_model(weights.model) and has_several_ranks():
         from p2pfl.script.links.ranks.meeting import open_ranks_link  # noqa: PLC0415 - imports torch
 
         return open_ranks_link(folder, job, cast("TorchWeights", weights))

@@ -434,7 +434,7 @@ class Session:
             code=self._code,
             has_summed=self._has_summed,
             unit=None if self.private is None else self.private.unit,
-            noisy_count=None if self.private is None else self.private.planned_count,
+            noisy_count=None if self.private is None else self.private.count_to_offer(self.terms.charter),
             total_steps=self.total_steps,
             own_statistics=self._statistics.is_wanted,
             described=self.described,

@@ -280,6 +280,38 @@ def test_the_hooks_of_batch_transfer_and_torchmetrics_get_single_rows(peer):
     assert (module.losses, int(module.accuracy.tp)) == ([], 0)
 
 
+def test_a_callback_that_misses_a_logged_loss_ends_no_round(peer):
+    from lightning.pytorch.callbacks import Callback
+
+    class History(Callback):
+        def on_train_epoch_end(self, trainer, module):
+            self.loss = trainer.callback_metrics["train_loss"]
+
+    with pytest.warns(UserWarning, match="on_train_epoch_end has failed, and training goes on"):
+        lightning(peer.folder, rows(8), callbacks=[History()])
+    assert len(peer.sent) == ROUNDS
+
+
+def test_a_callback_gets_no_predictions_but_evaluate_does(peer, monkeypatch, capsys):
+    from transformers import TrainerCallback
+
+    monkeypatch.setenv(FOLDER, str(peer.folder))
+    trainers = []
+
+    class Curious(TrainerCallback):
+        def on_epoch_end(self, *_, **__):
+            trainers[0].predict([rows()[0] | {"labels": 7}])
+
+    def remember(self, *arguments, **options):
+        trainers.append(self)
+        return super(type(self), self).create_optimizer(*arguments, **options)
+
+    options = {"evaluate": lambda _: {"loss": trainers[0].predict(rows(4)).metrics["test_loss"]}}
+    with pytest.raises(InvalidConfig, match=r"trainer\.predict during the training"):
+        hugging_face(peer.folder, callbacks=[Curious()], methods={"create_optimizer": remember}, options=options)
+    assert ": loss " in capsys.readouterr().err
+
+
 def between_rows(logits, labels):
     return cross_entropy(logits @ logits.T, torch.arange(len(labels)))
 
@@ -301,6 +333,15 @@ def with_schedule(make):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": make(optimizer), "monitor": "val_loss"}}
 
     return {"methods": {"configure_optimizers": configure}}
+
+
+def keeps_schedule(self, stage):
+    self.optimizer = torch.optim.SGD(self.parameters(), 0.1)
+    self.schedule = CosineAnnealingLR(self.optimizer, len(rows()))
+
+
+def kept_schedule(self):
+    return [self.optimizer], [self.schedule]
 
 
 def sets_rate(self, batch):
@@ -333,6 +374,7 @@ def contrasts_in_trainer(self, model, inputs, **_):
         ),
         (lightning, with_schedule(ReduceLROnPlateau), "ReduceLROnPlateau lets a metric"),
         (lightning, with_schedule(lambda each: CosineAnnealingLR(each, 2)), "ends after 2 of the job's 3"),
+        (lightning, {"methods": {"setup": keeps_schedule, "configure_optimizers": kept_schedule}}, "a ready-made sch"),
         (lightning, {"methods": {"automatic_optimization": False}}, "manual optimization"),
         (lightning, {"methods": {"configure_optimizers": lambda self: torch.optim.LBFGS(self.parameters())}}, "LBFGS"),
         (lightning, {"methods": {"training_step": contrasts}}, "a loss between rows"),
@@ -414,6 +456,20 @@ def test_a_script_that_starts_after_the_job_makes_no_private_step(train, peer, m
     trainer = train(peer.folder)
     steps = trainer.global_step if train is lightning else trainer.state.global_step
     assert steps % ROUNDS == 0 < steps, "it has repeated its last step, in which it saves"
+
+
+def test_without_dp_the_sanity_check_may_still_give_a_lazy_layer_its_shape(tmp_path, monkeypatch):
+    def as_baseline(folder, job, weights):  # which reads the shapes when it opens
+        if weights is not None:
+            weights.shapes()
+        return open_link(folder, job, weights)
+
+    methods = {"setup": lambda self, stage: setattr(self, "layer", nn.LazyLinear(2))}
+    with StandIn(Classifier(), 2).as_peer() as peer, monkeypatch.context() as patch:
+        open_link = frameworks.open_link
+        patch.setattr(frameworks, "open_link", as_baseline)
+        lightning(tmp_path, rows(8), rows(4), methods=methods)
+    assert len(peer.answers) == 2
 
 
 @both

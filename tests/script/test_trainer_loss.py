@@ -1,12 +1,13 @@
 """The parts of DP-SGD in trainers that need neither library."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy, normalize
-from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR
 from torch.utils.data import (
     ChainDataset,
     DataLoader,
@@ -20,9 +21,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.dp_sgd.autograd_check import NotIsolated
 from p2pfl.learning.dp_sgd.isolated_model import without_traces
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
+from p2pfl.node.disk.count_file import kept_count
 from p2pfl.script.callbacks.private_job import PrivateJob, has_dp_sgd
 from p2pfl.script.callbacks.private_loader import stand_in_loader, verify_loader, with_lengths_of
 from p2pfl.script.callbacks.rounds import TrainerRounds
+from p2pfl.script.links.peer_link import PeerLink
+from p2pfl.script.links.terms import read_terms
 from p2pfl.script.privacy.between_rows import coupling_of
 from p2pfl.script.privacy.trainer_loss import TrainerLoss, arguments_of
 from tests.script.paying_peer import ROUNDS, PayingOnce, make_members, new_model, rows
@@ -59,6 +63,26 @@ def test_a_loss_between_rows_is_told_from_one_with_a_term_for_each(criterion, co
     assert coupling_of(loss_of(new_model(), criterion), ROW) == coupling
 
 
+def cox(risks, times, events, slack=0.0):
+    order = times.argsort(descending=True)
+    risks, events = risks[order, 0], events[order]
+    return -((risks - (risks.exp().cumsum(0) + slack).log()) * events).sum() / events.sum()
+
+
+def triplets(outputs, _, labels):
+    distances = (outputs[:, None] - outputs).square().sum(2)
+    same = labels[:, None] == labels
+    is_triplet = (same & ~torch.eye(len(labels), dtype=torch.bool))[:, :, None] & ~same[:, None]
+    return ((distances[:, :, None] - distances[:, None] + 1).relu() * is_triplet).sum()
+
+
+@pytest.mark.parametrize("criterion", [cox, lambda *parts: cox(*parts, slack=1e-7), triplets])
+def test_terms_are_found_that_need_two_rows_with_one_label(criterion):
+    model = new_model()
+    loss = TrainerLoss(model, lambda batch: criterion(model(batch[0]), *batch[1:]), (), (), (), list)
+    assert coupling_of(loss, arguments_of(default_collate)([(torch.zeros(8), torch.zeros(()), 0)])) == "terms"
+
+
 def test_a_penalty_on_the_weights_couples_no_rows():
     model = new_model()
 
@@ -90,6 +114,25 @@ def test_what_a_row_writes_into_the_trainer_is_undone_but_its_data_is_not_search
         optimizer.param_groups[0]["lr"] = schedule.last_epoch = 3
     assert trainer == {"seen": [], "data": [1]}
     assert (optimizer.param_groups[0]["lr"], schedule.last_epoch) == (0.1, 0)
+
+
+def test_a_validation_leaves_no_trace_in_the_parts_of_a_schedule():
+    model = new_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    inner = CosineAnnealingLR(optimizer, 5)
+    schedule = ChainedScheduler([inner])
+    optimizer.step()
+    with without_traces(model, loss_of(model, cross_entropy, [optimizer], [schedule])):
+        schedule.step()
+    assert inner.last_epoch == 0
+
+
+def test_a_search_within_another_is_no_change_to_warn_of():
+    model = new_model()
+    loss = loss_of(model, cross_entropy, [torch.optim.SGD(model.parameters(), 0.1)])
+    with without_traces(model, loss) as state, without_traces(loss):  # as in the validation of a `Trainer`
+        pass
+    assert not state.changed
 
 
 def test_a_loss_that_sets_the_learning_rate_is_refused():
@@ -126,7 +169,7 @@ def test_while_schedules_are_built_no_loader_shows_the_number_of_rows():
 
 def test_a_job_without_dp_sgd_is_told_before_joining(tmp_path):
     with StandIn(new_model(), 2).as_peer() as peer:
-        assert not has_dp_sgd(tmp_path, None, new_model())
+        assert not has_dp_sgd(tmp_path, None)
     assert not peer.answers
 
 
@@ -138,7 +181,7 @@ def peer(tmp_path, monkeypatch):
 def least_trainer(folder, before_connecting=lambda job: None):
     """Return the steps of each round."""
     model = new_model()
-    assert has_dp_sgd(folder, None, model)
+    assert has_dp_sgd(folder, None)
     job = PrivateJob(folder, model, DataLoader(rows()), {})
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     job.prepare(loss_of(model, optimizers=[optimizer]), [optimizer])
@@ -176,6 +219,28 @@ def test_a_trainer_that_has_planned_with_a_second_count_makes_no_step(peer, monk
     with pytest.raises(InvalidConfig, match="other steps than the trainer has planned with"):
         least_trainer(peer.folder, forget)
     assert not peer.sent
+
+
+def test_a_count_that_was_drawn_for_another_epsilon_reaches_no_peer(peer):
+    def plan_under_earlier_charter(job):
+        charter, private = job.session.terms.charter, job.session.private
+        examples = charter.privacy.examples.model_copy(update={"epsilon": 8.0})
+        earlier = type(charter).model_validate(
+            dict(charter) | {"privacy": charter.privacy.model_copy(update={"examples": examples})}
+        )
+        private.plan_with(private.planned_count, earlier, is_stored=False)
+
+    with pytest.raises(InvalidConfig, match="other steps than the trainer has planned with"):
+        least_trainer(peer.folder, plan_under_earlier_charter)
+    assert kept_count(peer.home().run_path, read_terms(peer.home().charter_path).charter.hash()) is None
+
+
+@pytest.mark.parametrize("stored", [None, 24])
+def test_the_stored_count_of_an_earlier_charter_gives_no_capacity(stored, peer, monkeypatch):
+    terms, jobs = PeerLink.terms, []
+    monkeypatch.setattr(PeerLink, "terms", lambda link: replace(terms(link), noisy_count=stored))
+    least_trainer(peer.folder, jobs.append)
+    assert jobs[0].session.private._gradients.noise.has_capacity == (stored is None)
 
 
 def test_a_schedule_that_ends_before_the_job_is_refused():

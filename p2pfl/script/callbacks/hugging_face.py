@@ -110,7 +110,7 @@ class HuggingFaceCallback(TrainerCallback):
         verify_version("transformers", __version__, OLDEST)
         _verify_model(trainer.model)
         undo.callback(setattr, self, "_private", None)
-        if has_dp_sgd(self._folder, self._options.get("job"), trainer.model):
+        if has_dp_sgd(self._folder, self._options.get("job")):
             evaluate = _evaluate_for(trainer, self._options, lambda: private.evaluating())  # noqa: PLW0108 - made next
             options = self._options | {"evaluate": evaluate, "tokenizer": _tokenizer_of(trainer)}
             self._private = private = PrivateTrainer(trainer, self._folder, options, undo)

@@ -96,7 +96,7 @@ class LightningCallback(Callback):
         """In a job with DP-SGD, join before the trainer makes its loader and its schedules."""
         del vars(trainer.strategy)["setup_optimizers"]
         with _ending_on_sigterm():
-            if not has_dp_sgd(self._folder, self._options.get("job"), trainer.lightning_module):
+            if not has_dp_sgd(self._folder, self._options.get("job")):
                 trainer.strategy.setup_optimizers(trainer)
                 return
             _verify_settings(trainer)

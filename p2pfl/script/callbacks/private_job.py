@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.dp_sgd.dataset_gradients import count_units
 from p2pfl.learning.dp_sgd.steps import ExampleNoise
 from p2pfl.script.callbacks.private_loader import has_one_shape, verify_loader
-from p2pfl.script.frameworks import has_several_ranks, link_for, weights_of
+from p2pfl.script.frameworks import has_several_ranks, link_for
 from p2pfl.script.joined import open_session
 from p2pfl.script.links.opening import folder_and_job
 from p2pfl.script.loop.lifetime import Lifetime
@@ -62,7 +62,7 @@ def options_of_join(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name not in _OPTIONS}
 
 
-def has_dp_sgd(folder: str | Path | None, job: str | None, model: nn.Module) -> bool:
+def has_dp_sgd(folder: str | Path | None, job: str | None) -> bool:
     """Return whether the job has DP-SGD, without joining it. For several ranks it is False, and joining refuses."""
     verify_is_script()
     if has_several_ranks():
@@ -76,7 +76,7 @@ def has_dp_sgd(folder: str | Path | None, job: str | None, model: nn.Module) -> 
     lifetime = Lifetime()
     lifetime.begin(folder.resolve())
     with lifetime.contexts:
-        terms = lifetime.contexts.enter_context(link_for(weights_of(model, []), folder, job)).terms()
+        terms = lifetime.contexts.enter_context(link_for(None, folder, job)).terms()
     return terms.survey is None and terms.charter.is_private_script
 
 
@@ -155,7 +155,7 @@ class PrivateJob:
             collate=collate,
             trainer_loss=loss,
         )
-        session.private.plan_with(self._count, session.terms.charter)
+        session.private.plan_with(self._count, session.terms.charter, is_stored=session.terms.noisy_count is not None)
         if session.training.rounds:
             with session.private.guard.allowing_backward():
                 self._verify_rows_are_separate(loss, collate)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed, problem_and_advice
@@ -69,7 +69,8 @@ class PrivateRounds:
         self._model = model = unwrapped(weights.model)
         weights.private_loss = trainer_loss or loss
         self.planned_count: int | None = None
-        self._plan: tuple[int | None, int, int] | None = None
+        self._plan: _Plan | None = None
+        self._may_be_stale = False
         self.unit: Unit = "row" if persons is None else "person"
         self.count = count_units(dataset, persons)
         self.planned_steps = charter.training.local_steps
@@ -105,11 +106,25 @@ class PrivateRounds:
         self._has_fixed_steps |= self._made_for is None
         return self.planned_steps
 
-    def plan_with(self, noisy_count: int | None, charter: Charter) -> None:
-        """Note that a trainer has sized its loop by this count. No round is then made under another one."""
+    def plan_with(self, noisy_count: int | None, charter: Charter, *, is_stored: bool) -> None:
+        """Note that a trainer has sized its loop by this count. No round is then made under another one.
+
+        A stored count may be of other rows, even if the peer of a newer charter takes it for a new one.
+        """
+        self._may_be_stale = is_stored
         self.planned_count = noisy_count
         self._plan = _plan_of(charter, noisy_count)
         self._has_fixed_steps = False
+
+    def count_to_offer(self, charter: Charter) -> int | None:
+        """Return the planned count, for the peer.
+
+        Raises:
+            InvalidConfig: the members have since signed other steps, or an epsilon whose count needs other noise.
+        """
+        if self._plan is not None and self._plan != _plan_of(charter, self._plan.noisy_count):
+            raise InvalidConfig(OTHER_PLAN)
+        return self.planned_count
 
     def begin_round(self, request: Train, charter: Charter) -> None:
         # A count of the script's own would be a second one, for which the budget does not pay.
@@ -119,8 +134,9 @@ class PrivateRounds:
             raise InvalidConfig(OTHER_PLAN)
         if self._made_for != (charter, request.noisy_count):
             self.planned_steps = self._steps_for(charter, request.noisy_count)
+            is_count_new = request.is_count_new and not self._may_be_stale
             with held_still(self._model):  # The script may have called `model.train()` since its layers were checked.
-                self._gradients = self._gradients_for(charter, request.noisy_count, is_count_new=request.is_count_new)
+                self._gradients = self._gradients_for(charter, request.noisy_count, is_count_new=is_count_new)
             self._made_for = (charter, request.noisy_count)
         self.guard.arm()
         self._watch.arm()
@@ -211,8 +227,17 @@ class PrivateRounds:
         return self._make_gradients(noise=noise, batch_size=training.batch_size)
 
 
-def _plan_of(charter: Charter, noisy_count: int | None) -> tuple[int | None, int, int]:
-    return noisy_count, charter.training.rounds, charter.training.steps_for(noisy_count or 0)
+class _Plan(NamedTuple):
+    noisy_count: int | None
+    count_deviation: float | None
+    rounds: int
+    steps: int
+
+
+def _plan_of(charter: Charter, noisy_count: int | None) -> _Plan:
+    budget, training = charter.example_budget, charter.training
+    deviation = None if budget is None else budget.count_deviation
+    return _Plan(noisy_count, deviation, training.rounds, training.steps_for(noisy_count or 0))
 
 
 def _has_schedule_of(steps: int, keep: Iterable[object]) -> bool:
