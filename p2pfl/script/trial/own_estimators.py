@@ -34,7 +34,7 @@ def name_later_estimators() -> None:
 def _note_call(code: CodeType, _: int) -> object:
     if code.co_name not in _FITS:
         return sys.monitoring.DISABLE
-    _, called, *callers = _frames()
+    called, *callers = _frames()[1:]
     kind = _estimator_in(called)
     # A part of a pipeline is named by that, and what `evaluate=` fits serves a metric.
     is_inner = any(_estimator_in(each) or each.f_globals.get("__name__") == _EVALUATION for each in callers)
