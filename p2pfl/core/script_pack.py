@@ -121,7 +121,7 @@ class ScriptPack:
         """The folder of each package that has sent modules, but no `__init__.py`."""
         modules = self.importable
         with_init = {*modules, *(self.own_modules or {}).values()}
-        folders = {}
+        folders: dict[str, str] = {}
         for module, name in modules.items():
             if (folder := import_folder(module, name)) is not None:
                 parts = module.split(".")
