@@ -1,28 +1,59 @@
 """Ends a script's job: runs the passes that its loop still lacks, loads the result, and fails if that is unusable."""
 
 import sys
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
+from typing import Protocol
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.disk.script_notes import LateMetrics
+from p2pfl.learning.tensors.raw_tensor import RawTensor
+from p2pfl.node.disk.script_notes import LateMetrics, Note
 from p2pfl.node.jobs.training.script.messages import Evaluate
+from p2pfl.script.end_report import EndReport
 from p2pfl.script.kept_parts import stop_if_accounting
-from p2pfl.script.links.link import Load, Resumable
+from p2pfl.script.links.link import Link, Load, Resumable
+from p2pfl.script.links.terms import Terms
+from p2pfl.script.loaders.batches import Batches
+from p2pfl.script.mistake_watch import MistakeWatch
+from p2pfl.script.model.weights import Weights
 from p2pfl.script.own_statistics import OwnStatistics
-from p2pfl.script.position import Next, action_after_job, rounds_left_out
+from p2pfl.script.position import Next, Plan, Position, action_after_job, rounds_left_out
+from p2pfl.script.sharing.evaluation import Evaluation
 from p2pfl.script.stops import has_launcher, raise_failure, reject_result
 from p2pfl.script.warning import Mistake, show
-from p2pfl.script.window import Window
+from p2pfl.script.window import Ranks, Window
 
-if TYPE_CHECKING:
-    from p2pfl.script.session import Session
+
+class EndingSession(Protocol):
+    """What a job's end uses of the `Session`, which describes each of these."""
+
+    weights: Weights
+    terms: Terms
+    position: Position
+    evaluation: Evaluation
+    watch: MistakeWatch
+    batches: Batches
+    window: Window
+    end_report: EndReport
+    is_first_rank: bool
+
+    @property
+    def plan(self) -> Plan: ...
+    @property
+    def link(self) -> Link: ...
+    @property
+    def ranks(self) -> Ranks | None: ...
+    def store_note(self, note: Note) -> None: ...
+    def pause_round(self) -> None: ...
+    def load_result(self) -> Mapping[str, RawTensor]: ...
+    def note_metrics(self) -> None: ...
+    def initial_model(self) -> dict[str, RawTensor]: ...
+    def at_any_rank(self, own: bool) -> bool: ...
 
 
 class JobEnd:
     """What a `Session` does once its peer has completed all rounds. All ranks call each method together."""
 
-    def __init__(self, session: Session, statistics: OwnStatistics, load: Load) -> None:
+    def __init__(self, session: EndingSession, statistics: OwnStatistics, load: Load) -> None:
         self._session = session
         self._statistics = statistics
         self._load = load
@@ -43,7 +74,7 @@ class JobEnd:
             yield from self._repeated_last_step()
         elif action is Next.TRAIN:
             session.position.begin_last_pass()
-            yield from self._discarded_rounds(session.training.rounds - 1)
+            yield from self._discarded_rounds(session.terms.charter.training.rounds - 1)
 
     def take_result(self) -> None:
         """Give the model the job's result. If that is unusable, let the script fail at its exit."""
@@ -98,7 +129,7 @@ class JobEnd:
         session.position.begin_last_pass()
         session.watch.begin_loop(session.terms, session.initial_model)
         session.evaluation.end(link)
-        yield from self._discarded_rounds(session.training.rounds - 1)
+        yield from self._discarded_rounds(session.terms.charter.training.rounds - 1)
         # Not before the step: a schedule that has reached its end may refuse another one.
         if session.at_any_rank(bool(session.weights.keep)):
             self._restore(link.stored_keep())
@@ -121,10 +152,10 @@ class JobEnd:
         """Yield the rounds from `first` on, although the job has ended. Each begins with its result."""
         session = self._session
         session.pause_round()
-        for round in range(first, session.training.rounds):
+        for round in range(first, session.terms.charter.training.rounds):
             if not session.at_any_rank(bool(session.load_result())):
                 return  # `--alone` has no average, and makes fewer rounds on purpose.
-            session.window = Window(session.training.window, session.ranks)
-            session.batches.begin_round(round, session.training, session.window)
+            session.window = Window(session.terms.charter.training.window, session.ranks)
+            session.batches.begin_round(round, session.terms.charter.training, session.window)
             with session.watch.discarded_round(round):
                 yield round
