@@ -128,10 +128,12 @@ class Decision:
         for line in self._lines_on_the_rest():
             tell(line)
         if self.undecided:
-            private = self._only_by_name(self.undecided)
+            newer = {*filter(self._may_be_later_output, self.undecided)}
+            private = self._only_by_name(self.undecided) | newer
+            used = f"{'may have' if newer else 'has'} used {self.listed(self.undecided)}"
             itself = f" No folder in --with includes {self.listed(private)}." if private else ""
             raise InvalidConfig(
-                f"--send-script: the trial has used {self.listed(self.undecided)}, which may hold data or a password; "
+                f"--send-script: the trial {used}, which may hold data or a password; "
                 "send each file or folder to all who are invited with --with PATH, or let each site have its own with "
                 f"--own PATH.{itself} So far, the job would send {self.listed(self.sent)}"
             )
@@ -232,7 +234,10 @@ class Decision:
         private = self._only_by_name(names)
         for name in names:
             if name not in private and sendable_bytes(root / name, name) is not None:
-                self._chosen[name] = "with its folder"
+                if self._may_be_later_output(name):
+                    self.undecided.add(name)
+                else:
+                    self._chosen[name] = "with its folder"
 
     def _only_by_name(self, names: Collection[str]) -> set[str]:
         """Return those that no folder includes. A compiled writer, which no trial sees, leaves only a file's time."""
@@ -243,6 +248,14 @@ class Decision:
                 if began < (self._project.root / name).stat().st_mtime <= ended:
                     changed.add(name)
         return self._project.private(names) | changed | ({*names} & {*self._origin.doubtful})
+
+    def _may_be_later_output(self, name: str) -> bool:
+        """Return whether a file that the trial has not read is newer than that. Another trial may have written it."""
+        ended = self._origin.span[1]
+        if ended and not (name.endswith(".py") or name in self._pack.files or self._origin.others.get(name)):
+            with suppress(OSError):
+                return (self._project.root / name).stat().st_mtime > ended
+        return False
 
     def _is_own_by_default(self, name: str) -> bool:
         """Also count the unread files in a folder that the trial has made. A library may have written them."""

@@ -242,6 +242,16 @@ def test_a_folder_does_not_include_what_a_compiled_library_has_written_in_the_tr
     assert (decision.sent.keys(), decision.undecided) == ({"train.py", "notes.txt"}, {"rows.csv"})
 
 
+def test_a_folder_does_not_include_what_a_later_trial_may_have_written(trial):
+    write({"scores.csv": "", "a.yaml": "", "words.txt": ""})
+    tried(trial, read=["a.yaml"])
+    for name in ("scores.csv", "a.yaml", "words.txt"):
+        os.utime(name, (time.time() + 60,) * 2)
+    with pytest.raises(InvalidConfig, match=r"No folder in --with includes scores\.csv, words\.txt\."):
+        pack_of(trial, ["."])
+    assert pack_of(trial, [".", "words.txt"], ["scores.csv"]).files.keys() == {"train.py", "a.yaml", "words.txt"}
+
+
 def test_a_module_is_not_private_if_the_script_is_like_it(trial):
     write({"net.py": "", ".gitignore": "*.py"})
     assert "net.py" in pack_of(tried(trial, {"net": "net.py"})).files
