@@ -28,6 +28,7 @@ from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.followed_commands import followed_command, is_followed, to_confirm
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import with_own_part
+from p2pfl.node.consortium.other_copies import follower_warnings
 from p2pfl.node.consortium.retry_command import command_to_go_on
 from p2pfl.node.consortium.script_news import is_told_of
 from p2pfl.node.consortium.series import approval_facts, metric_columns, unanswered
@@ -231,6 +232,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
             with suppress(P2pflError, OSError):  # The approval's own check says what is wrong with the files.
                 own = with_own_part(file, terms, dataset, {})
                 details.early_warnings = (*ledger_warnings(file, own), *page.early_warnings(own))
+            details.early_warnings += (*follower_warnings(file, terms, dataset),)
 
 
 def _budget_problem(visit: Visit, terms: Job[Any], dataset: str, jobs: int) -> str:

@@ -52,7 +52,7 @@ ELSEWHERE = {
         lapsed_jobs ledger_versions like_trial metrics neighbors process scheduler socket_lane stream_router
         client:__repr__ client:wait client:_await_comparison client:_require_done client:result client:_why_no_result
         comparison_state:lines comparison_state:comparison_state script_runs:blocking_jobs
-        client:_script_to_send job_script:approved_script job_script:decide job_script:files other_copies
+        client:_script_to_send job_script:approved_script job_script:decide job_script:files
     """,
     "node/charter": """
         change change_exchange change_record change_watcher draft_exchange draft_server draft_store drafts meeting

@@ -1,15 +1,15 @@
 """Writes the script that a job carries for the terminal."""
 
-import shlex
+from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.core.code_text import ShownFile
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.script_pack import import_folder
 from p2pfl.core.text import quoted
 from p2pfl.node.consortium.client import JobHandle
-from p2pfl.node.consortium.followed_commands import command_of
 from p2pfl.node.consortium.job_script import JobCode
-from p2pfl.node.consortium.other_copies import conflict
+from p2pfl.node.consortium.other_copies import follower_warnings
 
 LINES_AT_APPROVAL = 60
 """More would push the summary off the screen."""
@@ -51,17 +51,10 @@ def approval_lines(job: JobHandle, dataset: str | None = None) -> list[str]:
     if (code := job.code()) is None:
         return []
     command = f"p2pfl code {quoted(job.consortium.file.home.path)} {job.id[:8]}"
-    warnings = _conflict_lines(job, code, dataset)
+    warnings = []
+    with suppress(InvalidConfig):  # The approval says that a dataset must be chosen.
+        lines = follower_warnings(job.consortium.file, job.terms(), dataset or job.dataset())
+        warnings = [f"WARNING: {line}" for line in lines]
     if code.earlier is not None and len(lines := code_lines(code)) <= LINES_AT_APPROVAL:
         return [*lines, f"to read the whole script: {command} --all", *warnings]
     return [f"read the script before you approve: {command}", *warnings]
-
-
-def _conflict_lines(job: JobHandle, code: JobCode, dataset: str | None) -> list[str]:
-    """Warn if a follower would not start the job's script in its working folder."""
-    words = shlex.split(command_of(job, dataset))  # cd FOLDER && COMMAND
-    starts = ("{job.script}", f"{{job.code}}/{Path(code.script.main).name}")
-    if not any(each in words for each in starts):
-        return []
-    problem = conflict(job.consortium.file, job.proposer, code.script, Path(words[1]))
-    return [f"WARNING: for p2pfl run --follow, {problem}"] if problem else []

@@ -51,6 +51,7 @@ from p2pfl.node.consortium.job_proposal import JobRequest, propose
 from p2pfl.node.consortium.job_script import JobCode, choices_of, code_of, decide
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.like_trial import names_trial, settings_like, survey_like
+from p2pfl.node.consortium.other_copies import follower_warnings
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.retry_command import command_to_go_on
 from p2pfl.node.consortium.script_news import tell_members
@@ -485,7 +486,7 @@ class JobHandle:
         Args:
             dataset: the dataset to give; by default the one given to the job that this one continues, or that of the
                 proposer's name, or `[data]`, or the only one.
-            tell: called with the job's `WEAKER` lines, else written to stderr, and with lines about the data.
+            tell: called with `WEAKER` and `WARNING` lines, else written to stderr, and with lines about the data.
             confirm: called before anything is signed, in place of showing those; it raises to call the approval off.
             options: the same as `keys`.
             series: True approves all jobs of its series that wait for this member, or none. A list names which.
@@ -501,6 +502,9 @@ class JobHandle:
                 _tell_weaker(judgment_of(terms), tell)
             for fact in change_facts(self.consortium.file, terms, dataset):
                 tell(printable(f"{fact.label}: {fact.text}"))
+            if confirm is None:
+                for line in follower_warnings(self.consortium.file, terms, dataset or self.dataset()):
+                    _tell_aloud(printable(f"WARNING: {line}"), tell)
         if series is not False:
             listed = [each.id for each in (self.unanswered(tell) if series is True else series)]
             file, job = self._entries()
@@ -902,11 +906,14 @@ def confirm_without_asking(tell: Tell) -> Confirm:
 def _tell_weaker(judgment: Judgment, tell: Tell) -> None:
     """Name each protection that a job lacks. That is no Python warning, since most jobs have such a line."""
     for each in judgment.weaker:
-        line = f"WEAKER: {each.consequence} ({each.setting})"
-        if tell is silently:
-            sys.stderr.write(f"{line}\n")
-        else:
-            tell(line)
+        _tell_aloud(f"WEAKER: {each.consequence} ({each.setting})", tell)
+
+
+def _tell_aloud(line: str, tell: Tell) -> None:
+    if tell is silently:
+        sys.stderr.write(f"{line}\n")
+    else:
+        tell(line)
 
 
 def _why_no_result(view: JobView) -> str:

@@ -1,17 +1,21 @@
 """Finds the files in a member's working folder that have the place or the name of a sent one, but another content."""
 
+import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.script_pack import ScriptPack
 from p2pfl.core.text import quoted
 from p2pfl.node.consortium.job_script import approved_scripts
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.script_runs import follower_file
 from p2pfl.node.disk.placed_files import members_file
 from p2pfl.node.disk.script_files import limited_bytes
+from p2pfl.node.jobs.carried_script import script_of
+from p2pfl.node.jobs.kind import Family, Job, family_of
 
 KIND = "other-copy"
 _NAMED = 20
@@ -66,6 +70,17 @@ def conflict(file: LedgerFile, proposer: str, pack: ScriptPack, folder: Path) ->
         f"{', '.join(named[:_NAMED])}{rest}; move yours away, or give p2pfl run --allow {KIND} to use the sent ones; "
         "if each site needs its own, have the job proposed again with --own"
     )
+
+
+def follower_warnings(file: LedgerFile, job: Job[Any], dataset: str) -> list[str]:
+    """Return the `conflict` that the dataset's follower would meet in its working folder, if there is one."""
+    with suppress(InvalidConfig, OSError):  # There is no follower, or the approval says what is wrong with the job.
+        words = shlex.split(follower_file(file.home, dataset, "txt").read_text("utf-8", "replace"))  # cd FOLDER && ...
+        if family_of(job.kind) is Family.TRAINING and (pack := script_of(job)) is not None:
+            starts_it = "{job.script}" in words or f"{{job.code}}/{Path(pack.main).name}" in words
+            if starts_it and (problem := conflict(file, job.proposer, pack, Path(words[1]))):
+                return [f"the job may not start by itself, since {problem}"]
+    return []
 
 
 def _is_in(copy: OtherCopy, pack: ScriptPack) -> bool:

@@ -24,6 +24,7 @@ from p2pfl.script.stops import ALLOWED_VARIABLE, ScriptStopped, begin_anew, stan
 from p2pfl.script.warning import ScriptWarning
 from tests.node.consortium.sent_project import contents, tried, write
 from tests.node.consortium.sharing import trial_in
+from tests.web.browser import Browser
 
 PROJECT = {"train.py": "import net", "net.py": "rate = 1", "conf/a.yaml": "depth: 1"}
 
@@ -143,6 +144,23 @@ def test_an_approval_names_what_a_follower_would_meet(banks, send, p2pfl):
     write({"net.py": "old"})
     with following(banks["bank-b"].file.home, "loans", command_text(JOB_SCRIPT, [])):
         assert "the job has sent: net.py;" in p2pfl("approve", banks.folders["bank-b"], job.id, "--yes")
+
+
+def test_an_approval_in_python_names_what_a_follower_would_meet(banks, send, capsys):
+    job = send()
+    write({"net.py": "old"})
+    with following(banks["bank-b"].file.home, "loans", command_text(JOB_SCRIPT, [])):
+        job.approve()
+    assert "the job has sent: net.py;" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("language", "line"), [("en", "the job has sent: net.py;"), ("zh", "文件不同的副本")])
+def test_the_page_names_what_a_follower_would_meet(banks, send, language, line):
+    job = send()
+    write({"net.py": "old"})
+    with following(banks["bank-b"].file.home, "loans", command_text(JOB_SCRIPT, [])):
+        shown = Browser(banks.folders["bank-b"]).enter().ask(f"{language}/jobs/{job.id}")
+    assert line in shown.text
 
 
 def test_code_shows_only_what_differs_from_a_checkout(banks, send, p2pfl):
