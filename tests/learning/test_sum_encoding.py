@@ -123,8 +123,10 @@ def test_a_parameter_that_leaves_the_range_ends_the_round():
         one.train(one.begin(one.start()), 0)
 
 
-def test_under_member_level_dp_it_ends_no_round_since_one_row_may_be_the_cause():
-    charter = Mock(averaging=TERMS[32], budget=object(), hides_failures=False, has_own_ranges=False)
+@pytest.mark.parametrize("has_dp_sgd", [False, True])
+def test_under_member_level_dp_it_ends_no_round_since_one_row_may_be_the_cause(has_dp_sgd):
+    charter = Mock(averaging=TERMS[32], budget=object(), has_own_ranges=False)
+    charter.hides_failures = charter.hides_examples = has_dp_sgd
     charter.task.all_member_rounds = 0
     encoding = SumEncoding(SumTerms.of(charter), nn.Linear(1, 1), VectorLayout(2))
     _, note = encoding.sent(np.float32([0, 70]), np.float32([0, 0]), 0, np.float32([]))

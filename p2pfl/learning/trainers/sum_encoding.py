@@ -74,15 +74,16 @@ class SumTerms:
     @classmethod
     def of(cls, charter: Charter) -> SumTerms:
         """Return the terms of a charter."""
+        # DP-SGD copes with any example, and whatever fails after it has seen only noisy gradients.
+        hides_failures = charter.hides_failures and not charter.hides_examples
         return cls(
             masked=charter.averaging if charter.averaging.masks == "on" else None,
             converts=charter.has_own_ranges,
             exempts_statistics=charter.exempts_statistics,
             has_table=charter.task.table is not None,
             measures_once=charter.task.all_member_rounds > 0,
-            # DP-SGD copes with any example, and whatever fails after it has seen only noisy gradients.
-            hides_failures=charter.hides_failures and not charter.hides_examples,
-            hides_cut_off=charter.budget is not None and not charter.hides_failures,
+            hides_failures=hides_failures,
+            hides_cut_off=charter.budget is not None and not hides_failures,
             join_round=charter.join_round,
             rounds=charter.rounds,
             shares_moments=charter.shares_moments,
