@@ -140,8 +140,10 @@ class JobEnd:
 
     def _restore(self, kept: bytes) -> None:
         weights = self._session.weights
+        has_sent_update = self._session.link.outcome().has_sent_update  # All ranks ask, whatever their part is.
         if not kept:
-            stop_if_accounting(weights.keep)
+            if has_sent_update:
+                stop_if_accounting(weights.keep)
             return
         try:
             weights.restore(kept)

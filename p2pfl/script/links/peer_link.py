@@ -11,6 +11,7 @@ from safetensors import SafetensorError
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.tensors.raw_tensor import RawTensor, read_raw_tensors
+from p2pfl.node.disk.answered_rounds import NO_ROUND, last_answered
 from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.locks import try_process_lock
 from p2pfl.node.disk.mistakes_file import add_mistake, forget_stops
@@ -179,7 +180,7 @@ class PeerLink:
         run = self._peer.home().run_path
         charter = self.terms().charter
         scope = scope_of(run, is_evaluation=charter.is_evaluation)
-        return Outcome(result_fault(run, charter), needs_evaluation(run), scope.line)
+        return Outcome(result_fault(run, charter), needs_evaluation(run), scope.line, last_answered(run) != NO_ROUND)
 
     def final_metrics(self) -> Values:
         """See `Link.final_metrics`."""

@@ -5,6 +5,7 @@ import sys
 import threading
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -28,6 +29,7 @@ from p2pfl.script.links.stored_keep import stored_keep
 from p2pfl.script.loop import lifetime
 from p2pfl.script.mistakes.saves_log import logging_saves
 from p2pfl.script.role import SERIES_OUTPUT
+from p2pfl.script.stops import ScriptStopped
 from tests.script.paying_peer import ROUNDS, Paying, make_members, new_model
 from tests.script.pipes import Pipes
 from tests.script.small_loop import network, own_folder, train, with_optimizer  # noqa: F401
@@ -111,6 +113,20 @@ def test_keep_is_as_it_was_at_the_last_step(fails, monkeypatch):
         if fails == "after the loop":
             monkeypatch.setattr(sys, "last_value", Crash(), raising=False)
         assert script() == ([] if fails == "never" else [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize("has_sent_update", [False, True])
+def test_an_accountant_without_stored_states_is_lost_only_if_a_round_was_trained(monkeypatch, has_sent_update):
+    monkeypatch.setitem(sys.modules, "opacus.accountants", SimpleNamespace(IAccountant=torch.optim.Optimizer))
+    with ResumableStandIn(network(), 4).as_peer() as peer:
+        peer.finish()
+        if has_sent_update:
+            note_answered(peer._run, 0)
+        link = Mock(**{"_peer.home.return_value.run_path": peer._run, "terms.return_value.charter.training.rounds": 0})
+        peer.outcome = lambda: PeerLink.outcome(link)
+        peer.stored_keep = lambda: stored_keep(peer._run)
+        with pytest.raises(ScriptStopped, match="accountant-lost") if has_sent_update else nullcontext():
+            assert program() == [7]
 
 
 def test_evaluate_gets_the_result():
