@@ -19,7 +19,7 @@ NOT_CHECKED = "the result was not checked, because"
 
 def ended(run, metrics, source="script"):
     write_note(run, EvaluateTerms(source, {}))
-    note_figures(run, modes=modes_of(metrics), initial=metrics, last=metrics, is_judged=True)
+    note_figures(run, modes=modes_of(metrics), initial=metrics, best=metrics, last=metrics, is_judged=True)
 
 
 @pytest.mark.parametrize(
@@ -83,3 +83,18 @@ def test_a_monitored_figure_of_the_training_set_is_no_check(tmp_path):
     ended(tmp_path, {"train_loss": 1})
     note_figures(tmp_path, modes=modes_of(["train_loss"], "train_loss", "min"))
     assert result_fault(tmp_path, CHARTER).advice.endswith("on held-out rows; then train again")
+
+
+def test_a_metric_that_only_the_result_lacks_is_left_out(tmp_path):
+    ended(tmp_path, {"accuracy": 0.96, "auc": 0.9})
+    note_figures(tmp_path, modes=modes_of(["accuracy"]), last={"accuracy": 0.96})
+    assert scope_of(tmp_path).line == "the result was checked by accuracy; left out: auc"
+
+
+@pytest.mark.parametrize("figures", [{"best": {}}, {"continues": True, "best_rounds": 0}], ids=["new", "continued"])
+def test_the_line_says_if_no_trained_model_of_the_job_was_a_reference(tmp_path, figures):
+    ended(tmp_path, {"accuracy": 0.9})
+    note_figures(tmp_path, **figures)
+    line = scope_of(tmp_path).line
+    assert line == "the result was checked by accuracy; it was compared only with the initial model"
+    assert "compared" not in reword("zh", line)

@@ -42,15 +42,17 @@ class CheckScope:
 
     Attributes:
         checked_by: the metrics that could have rejected the result, the main one first.
-        left_out: all others that were measured.
+        left_out: all others that were measured, if only for a model of reference.
         without_direction: those of `left_out` that a script's `better=` could add.
         why_not: why nothing was checked; else empty.
+        is_beside_initial: whether the result was compared with no other model, as on a graph without global ones.
     """
 
     checked_by: tuple[str, ...] = ()
     left_out: tuple[str, ...] = ()
     without_direction: tuple[str, ...] = ()
     why_not: str = ""
+    is_beside_initial: bool = False
 
     @property
     def line(self) -> str:
@@ -63,6 +65,8 @@ class CheckScope:
             parts.append(f"left out: {_listed(others)}")
         if self.without_direction:
             parts.append(f"left out until better= gives a direction: {_listed(self.without_direction)}")
+        if self.is_beside_initial:
+            parts.append("it was compared only with the initial model")
         return "; ".join(parts)
 
     def to_json(self) -> dict[str, object]:
@@ -76,10 +80,15 @@ def scope_of(run: Path, *, is_evaluation: bool = False) -> CheckScope:
     figures = read_figures(run)
     check = check_of(figures)
     checked_by = () if check is None else check.metrics
-    left_out = tuple(sorted(figures.last.keys() - {*checked_by, EXAMPLES}))
+    measured = {*figures.last, *figures.best, *figures.initial} if _is_evaluated(run, figures) else set()
+    left_out = tuple(sorted(measured - {*checked_by, EXAMPLES}))
     is_open = read_note(run, EvaluateTerms) is not None and bool(figures.initial or figures.best)
-    without_direction = tuple(name for name in left_out if is_open and name not in figures.modes and can_judge(name))
-    return CheckScope(checked_by, left_out, without_direction, "" if checked_by else _why_not(run, figures))
+    unknown = figures.last.keys() - figures.modes.keys()
+    without_direction = tuple(name for name in left_out if is_open and name in unknown and can_judge(name))
+    if not checked_by:
+        return CheckScope(checked_by, left_out, without_direction, _why_not(run, figures))
+    is_beside_initial = not figures.best or figures.best_rounds == 0
+    return CheckScope(checked_by, left_out, without_direction, is_beside_initial=is_beside_initial)
 
 
 def _why_not(run: Path, figures: OwnFigures) -> str:
