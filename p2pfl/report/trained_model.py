@@ -27,9 +27,10 @@ from p2pfl.node.disk.person_file import task_settings
 from p2pfl.node.disk.run_files import BEST_FILE, FINETUNED_FILE, MODEL_FILE, OWN_BEST_FILE
 from p2pfl.node.disk.shared_values import evaluations_in
 from p2pfl.node.disk.start_file import metadata_in
-from p2pfl.node.jobs.training.better_model import NO_BETTER_ROUND, is_untrained
+from p2pfl.node.jobs.training.better_model import AFTER_CUT_OFF, NO_BETTER_ROUND, is_untrained
 from p2pfl.node.jobs.training.own_result import check_of
 from p2pfl.node.jobs.training.participation import Figures
+from p2pfl.node.jobs.training.result_fault import cut_off_in
 from p2pfl.node.jobs.training.round_log import Facts, read_log
 from p2pfl.node.jobs.training.unfinished import may_have_average, write_unfinished
 from p2pfl.report.peer_run import PeerRun, task_of
@@ -180,7 +181,7 @@ def load_trained(
     model = make_model(task)
     if not finetuned:
         trained = TrainedModel(run, peer, task, model, origin=load_model(file, model))
-        return _with_best(trained) if best and not run.charter.is_evaluation else trained
+        return _with_best(trained, unfinished=unfinished) if best and not run.charter.is_evaluation else trained
     file = peer.home.run_path / FINETUNED_FILE
     origin = load_model(file, model) if file.exists() else {}
     if origin.get("charter") != run.charter.hash().hex():
@@ -206,8 +207,11 @@ def _why_no_best(peer: PeerRun, path: Path) -> str:
     )
 
 
-def _with_best(trained: TrainedModel) -> TrainedModel:
-    """Load the member's best model into `trained.model`, and return that with its origin."""
+def _with_best(trained: TrainedModel, *, unfinished: bool = False) -> TrainedModel:
+    """Load the member's best model into `trained.model`, and return that with its origin.
+
+    One that has followed a weight's cut at `averaging.clip` needs `unfinished`, as the result does.
+    """
     from p2pfl.gossip.group.plan import GroupPlan
     from p2pfl.learning.vector import assign, flatten
     from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
@@ -215,8 +219,8 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
     run = trained.peer.home.run_path
     path = run / BEST_FILE
     monitor = trained.run.charter.training.monitor
-    if monitor and (check := check_of(read_figures(run))) and check.is_rejected:
-        path = run / OWN_BEST_FILE  # The best over all members is the rejected result itself.
+    if monitor and (cut_off_in(run) or ((check := check_of(read_figures(run))) and check.is_rejected)):
+        path = run / OWN_BEST_FILE  # The best over all members is the refused result itself.
         monitor = None
     about = metadata_in(path)
     if not about and monitor is not None:
@@ -231,6 +235,8 @@ def _with_best(trained: TrainedModel) -> TrainedModel:
             f"--best: {NO_BETTER_ROUND}, so there is no best one; compare the members' labels, inputs and learning "
             "rates, and train again"
         )
+    if AFTER_CUT_OFF in about and not unfinished:
+        raise InvalidConfig(f"{printable(about[AFTER_CUT_OFF])}; to use the result all the same, add --unfinished")
     vector = load_file(path)["model"]
     if vector.shape != flatten(trained.model).shape:
         raise InvalidConfig(f"{path}: does not fit this training's model; export without --best")

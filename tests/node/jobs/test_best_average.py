@@ -3,15 +3,19 @@
 import logging
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import torch
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from p2pfl.cli import app
+from p2pfl.core.cut_off import CutOff
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.node.disk.own_figures import note_figures
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, FINISHED_FILE, MODEL_FILE, own_best_file
@@ -19,15 +23,18 @@ from p2pfl.node.disk.script_notes import EvaluateTerms, LateMetrics, write_note
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.jobs.training.best_average import WORSE_THAN_ALONE, OwnBest, check_fetched
+from p2pfl.node.jobs.training.better_model import better_model
 from p2pfl.node.jobs.training.ending import REJECTED, carry_best
 from p2pfl.node.jobs.training.last_average import save_average
-from p2pfl.node.jobs.training.result_fault import result_fault
+from p2pfl.node.jobs.training.result_fault import note_cut_off, result_fault
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import describe
+from p2pfl.report.trained_model import TrainedModel, _with_best
 from p2pfl.trial.local_federation import create_federation
 from tests.node.charter.versions import changed
 from tests.node.jobs.peers import Peers, found, found_banks
+from tests.pump import GroupPump
 
 LIAR = 2
 
@@ -193,6 +200,29 @@ def test_a_pretrained_model_stays_the_best_if_training_only_harms_it(tmp_path):
     peer = scripted(tmp_path, rounds=2)
     assert trained(peer, (0.97, 0.8, 0.7)) == 0.97
     assert "the initial model had 0.97" in fault_of(peer).problem
+
+
+@pytest.mark.parametrize("monitor", [None, "accuracy"])
+@pytest.mark.parametrize(("later", "is_refused"), [(0.88, False), (0.95, True)])
+def test_a_best_model_is_refused_if_a_weight_was_cut_off_before_it(tmp_path, monitor, later, is_refused):
+    charter = GroupPump(3, rounds=4).charter
+    terms = charter.training.model_copy(update={"monitor": monitor, "mode": monitor and "max"})
+    peer = scripted(tmp_path, rounds=4)
+    charter = peer.federation.charter = charter.model_copy(update={"training": terms})
+    peer.started.charter = charter.hash().hex()
+    best = OwnBest(peer)
+    for rounds, accuracy in enumerate((0.5, 0.9, later)):
+        if rounds == 2:
+            note_cut_off(tmp_path, CutOff("bias", 70.0, 64.0))
+        model = np.array([accuracy], np.float32)
+        best.see(rounds, model, peer.trainer.evaluate(model))
+    network = torch.nn.Linear(1, 1, bias=False)
+    loaded = TrainedModel(Mock(charter=charter), peer, Mock(), network, origin={})
+    with pytest.raises(InvalidConfig, match=r"averaging.clip=1024.*--unfinished") if is_refused else nullcontext():
+        _with_best(loaded)
+    assert (better_model(tmp_path, charter, "accuracy") is None) == is_refused
+    _with_best(loaded, unfinished=is_refused)
+    assert network.weight.item() == pytest.approx(max(0.9, later))
 
 
 SOURING = """

@@ -38,14 +38,16 @@ from p2pfl.node.disk.background import in_background
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.due_comparison import read_due
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.mistakes_file import Mistake
 from p2pfl.node.disk.own_figures import note_figures, read_figures
 from p2pfl.node.disk.run_files import MODEL_FILE, SET_ASIDE_FILE, own_best_file
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import link, read_bytes, replace_durably
-from p2pfl.node.jobs.training.better_model import has_trained_best
+from p2pfl.node.jobs.training.better_model import AFTER_CUT_OFF, has_trained_best
 from p2pfl.node.jobs.training.ending import NOT_CHECKED, REJECTED, REJECTED_WITHOUT_BEST, add_to_model, mark_unchecked
 from p2pfl.node.jobs.training.global_models import KNOWN_GLOBAL, is_stored_global
 from p2pfl.node.jobs.training.own_result import check_of, modes_in
+from p2pfl.node.jobs.training.result_fault import cut_off_in
 from p2pfl.node.jobs.training.script.steps import metrics_of_earlier
 from p2pfl.node.jobs.training.script.task import HELLO_FILE
 from p2pfl.node.jobs.training.setup import Peer
@@ -135,14 +137,14 @@ class OwnBest:
         with self._noting_failure():
             self.measure_stored(model, metrics)
             seen = self._measured(rounds, model, metrics)
-            store = partial(self._store, seen, model)
+            store = partial(self._store, seen, model, cut_off_in(self._run))  # The next round's cut does not count.
             if model.nbytes < LARGE:
                 store()
             else:
                 self._storing = in_background(store)
 
-    def _store(self, seen: _Seen, model: Vector) -> None:
-        self._keep_if_best(seen, model)
+    def _store(self, seen: _Seen, model: Vector, cut_off: Mistake | None) -> None:
+        self._keep_if_best(seen, model, cut_off)
         self._note(seen, last={}, **({} if seen.rounds else {"initial": seen.metrics}))
 
     def finish_storing(self) -> None:
@@ -203,7 +205,7 @@ class OwnBest:
             if (check := check_of(read_figures(self._run))) is not None and check.is_rejected:
                 warnings = (REJECTED if has_trained_best(self._path, self._charter) else REJECTED_WITHOUT_BEST,)
             elif is_done and metrics:
-                self._keep_if_best(seen, last)
+                self._keep_if_best(seen, last, cut_off_in(self._run))
                 warnings = (WORSE_THAN_ALONE,) if self._is_worse_than_alone(seen) else ()
         return (*warnings, *self._failures)
 
@@ -231,7 +233,7 @@ class OwnBest:
         # A table's first rounds only average the statistics of its columns.
         return not (self._continues or seen.is_carried) and seen.rounds <= self._charter.task.all_member_rounds
 
-    def _keep_if_best(self, seen: _Seen, model: Vector) -> None:
+    def _keep_if_best(self, seen: _Seen, model: Vector, cut_off: Mistake | None) -> None:
         best = self._best
         modes = self._modes(seen.metrics)
         if not modes:
@@ -251,6 +253,8 @@ class OwnBest:
             self._best = seen
             about = {"charter": self._peer.started.charter, "rounds": str(seen.rounds), KNOWN_GLOBAL: "true"}
             about["metrics"] = json.dumps(seen.metrics)
+            if cut_off is not None and seen.rounds:
+                about[AFTER_CUT_OFF] = cut_off.text
             replace_durably(self._path, to_safetensors({"model": RawTensor.of(model)}, about))
 
     def _by_rows(self, seen: _Seen) -> tuple[bool | None, bool]:

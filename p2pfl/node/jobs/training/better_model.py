@@ -17,6 +17,8 @@ from p2pfl.node.disk.start_file import metadata_in
 
 Which = Literal["best", "personalized", "replaced"]
 """A personalized model is `replaced` if `--finetuned` now names a fine-tuned network."""
+AFTER_CUT_OFF = "cut_off"
+"""A key in the metadata of a best model that has followed a weight's cut at `averaging.clip`. It has the error."""
 NO_BETTER_ROUND = "no round has improved on the untrained model"
 _ADVICE: dict[Which, str] = {
     "best": "p2pfl export --best writes the best model, which has {metric} {value:.4g}",
@@ -75,9 +77,9 @@ def check_other(figures: OwnFigures, metrics: Metrics) -> HeldOutCheck | None:
 
 
 def has_trained_best(path: Path, charter: Charter) -> bool:
-    """Return whether this file of a run folder has a best model, and that is not the untrained one."""
+    """Return whether this file of a run folder has a best model, and that is neither untrained nor cut off."""
     about = metadata_in(path)
-    return bool(about) and not is_untrained(about, read_figures(path.parent), charter)
+    return bool(about) and AFTER_CUT_OFF not in about and not is_untrained(about, read_figures(path.parent), charter)
 
 
 def is_untrained(about: Mapping[str, str], figures: OwnFigures, charter: Charter) -> bool:

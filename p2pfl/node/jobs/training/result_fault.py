@@ -71,7 +71,7 @@ def _faults(run: Path, charter: Charter) -> Iterator[Mistake]:
         worse = WORSE if may_have_classes(check.gain.metric) else WORSE_WITHOUT_CLASSES
         better = better_model(run, charter, check.gain.metric)
         yield worse.format(decline=decline_text(check, figures), better=better.advice if better else NO_BETTER_MODEL)
-    if cut_off := next((each for each in read_mistakes(run) if each.kind == CUT_OFF.kind), None):
+    if cut_off := cut_off_in(run):
         yield cut_off
     if has_stops and (fault := _lack_of_training(run, charter, continues=figures.continues)):
         yield fault
@@ -88,6 +88,11 @@ def model_in_place(run: Path, charter: Charter) -> BetterModel | None:
 def note_cut_off(run: Path, cut_off: CutOff) -> None:
     """Record that a weight of this member was cut off, for which `result_fault` refuses the result."""
     add_mistake(run, CUT_OFF.format(**vars(cut_off), larger=cut_off.larger_clip))
+
+
+def cut_off_in(run: Path) -> Mistake | None:
+    """Return what `note_cut_off` has recorded so far."""
+    return next((each for each in read_mistakes(run) if each.kind == CUT_OFF.kind), None)
 
 
 def is_allowed(run: Path, fault: Mistake | None) -> bool:
