@@ -57,8 +57,8 @@ def _totals_by_feature(transformer: ListedTransformer, totals: Values) -> Iterat
     used: dict[Part, int] = {}
     for branch in transformer.branches:
         for feature in branch.features:
-            sizes = _SIZES | {"categories": len(feature.categories or ()) + 1}
-            parts = {}
+            sizes: dict[Part, int] = {**_SIZES, "categories": len(feature.categories or ()) + 1}
+            parts: dict[Part, Any] = {}
             for part in sizes.keys() & set(branch.summed):
                 start = used.get(part, 0)
                 used[part] = start + sizes[part]
