@@ -1,15 +1,17 @@
 """Presents a trainer's loss of one row as a model that returns its own loss, which DP-SGD knows how to isolate."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
+from torch.optim.lr_scheduler import LRScheduler
 
 from p2pfl.learning.dp_sgd.autograd_check import NotIsolated
 from p2pfl.learning.dp_sgd.isolated_model import LOGITS, logits_in
 from p2pfl.learning.dp_sgd.reachable_state import Bounded
 from p2pfl.learning.nested import LABELS, Nested
+from p2pfl.script.optimizers.schedules import held_by
 
 CHANGES_OPTIMIZER = (
     "the loss changes the optimizer's {setting}, and under DP-SGD no code that sees a row may do that; set it in a "
@@ -43,7 +45,7 @@ class TrainerLoss(nn.Module, Bounded):
         self._loss_of = loss_of
         self._optimizers = optimizers
         self._unsearched = unsearched
-        self._holders = [*holders, *(vars(part) for each in schedules for part in _parts_of(each))]
+        self._holders = [*holders, *map(vars, _with_parts(schedules))]
         self._scorers = frozenset(id(each) for each in model.modules() if next(each.parameters(), None) is not None)
         self._groups: list[dict[str, Any]] = []
 
@@ -86,11 +88,13 @@ class TrainerLoss(nn.Module, Bounded):
         return {(at, name): value for at, group in groups for name, value in group.items() if isinstance(value, float)}
 
 
-def _parts_of(schedule: Any) -> Iterator[Any]:
-    """Yield a schedule, and those that it chains. The search for state does not enter torch's objects by itself."""
-    yield schedule
-    for inner in getattr(schedule, "_schedulers", ()):
-        yield from _parts_of(inner)
+def _with_parts(schedules: Sequence[Any]) -> list[Any]:
+    """Add the schedules that these chain or wrap. The search for state does not enter torch's objects by itself."""
+    found, waiting = [], list(schedules)
+    while waiting:
+        found.append(schedule := waiting.pop())
+        waiting += [each for each in held_by(schedule) if isinstance(each, LRScheduler) and each not in found]
+    return found
 
 
 def arguments_of(collate: Callable[[list[Any]], Nested]) -> Callable[[list[Any]], dict[str, Nested]]:
