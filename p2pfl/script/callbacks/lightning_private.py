@@ -73,7 +73,7 @@ class PrivateFit:
         # No closures, so that a callback can still copy the module.
         hooks = {"_call_batch_hook": partial(_call_batch_hook, module)}
         if self._is_overridden("on_train_epoch_end"):
-            hooks["on_train_epoch_end"] = partial(_end_epoch, module)
+            hooks["on_train_epoch_end"] = partial(_end_epoch, module.on_train_epoch_end)
         undo.enter_context(replacing(module, **hooks))
         earlier = gc.get_objects()  # Schedules have no common class, and none tells when it was made.
         with with_lengths_of(stand_in, loader.dataset):
@@ -155,9 +155,10 @@ class PrivateFit:
         names = [type(each).__name__ for each in off]
         undo.enter_context(replacing(trainer, callbacks=[each for each in trainer.callbacks if each not in off]))
         for each in trainer.callbacks:
-            is_own = not type(each).on_train_epoch_end.__module__.startswith(self._library.__name__)
+            hook = each.on_train_epoch_end  # That of a `LambdaCallback` is no method.
+            is_own = not str(getattr(hook, "__module__", "")).startswith(f"{self._library.__name__}.")
             if is_own and each not in self._callbacks_of("Checkpoint"):  # A checkpoint that fails must still raise.
-                undo.enter_context(replacing(each, on_train_epoch_end=partial(_end_epoch, each)))
+                undo.enter_context(replacing(each, on_train_epoch_end=partial(_end_epoch, hook)))
         for checkpoint in self._callbacks_of("ModelCheckpoint"):
             undo.enter_context(replacing(checkpoint, _save_on_train_epoch_end=True))
             if checkpoint.monitor is not None:
@@ -215,10 +216,10 @@ def _call_batch_hook(module: Any, name: str, batch: Any, *arguments: Any) -> Any
     return batch if isinstance(batch, NoRows) else type(module)._call_batch_hook(module, name, batch, *arguments)
 
 
-def _end_epoch(owner: Any, *arguments: Any) -> None:
+def _end_epoch(hook: Callable[..., object], *arguments: Any) -> None:
     """Call the hook of a module or a callback. Many read losses or metrics there, which DP-SGD withholds."""
     try:
-        type(owner).on_train_epoch_end(owner, *arguments)
+        hook(*arguments)
     except P2pflError:
         raise
     except Exception as error:  # noqa: BLE001 - the script's code, in a round that is paid for
