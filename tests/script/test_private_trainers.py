@@ -232,6 +232,7 @@ def test_the_metrics_of_a_trainer_are_only_printed(peer, monkeypatch, capsys):
     printed = capsys.readouterr().err
     assert "after round 1 of 3: loss " in printed
     assert ": eval_loss " in printed
+    assert "undoes" not in printed
     assert (trainer.args.eval_strategy, trainer.args.num_train_epochs) == ("epoch", 7)
     assert trainer.evaluate()["eval_loss"] > 0
 
@@ -253,6 +254,27 @@ def test_the_metrics_of_lightning_are_only_printed(peer, monkeypatch, capsys, st
     assert "after round 1 of 3: loss " in capsys.readouterr().err
     assert torch.load(checkpoint.best_model_path, weights_only=True)["epoch"] == ROUNDS - 1
     assert trainer.validate(trainer.lightning_module, DataLoader(rows(), 4), verbose=False)[0]["val_loss"] > 0
+
+
+def test_a_sequence_to_sequence_trainer_trains_on_texts_of_several_lengths(tmp_path, monkeypatch, capsys):
+    from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, T5Config, T5ForConditionalGeneration
+
+    def padded(texts):
+        tokens = nn.utils.rnn.pad_sequence(texts, batch_first=True)
+        return {"input_ids": tokens, "attention_mask": (tokens > 0).long(), "labels": tokens[:, :2].clone()}
+
+    sizes = {"vocab_size": 20, "d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 2}
+    model = T5ForConditionalGeneration(T5Config(**sizes, decoder_start_token_id=0))
+    peer = PayingOnce(make_members(tmp_path, model, batch_size=4)[0], monkeypatch)
+    monkeypatch.setenv(FOLDER, str(peer.folder))
+    texts = [torch.randint(2, 20, (3 + row % 2,)) for row in range(8)]
+    settings = Seq2SeqTrainingArguments(str(tmp_path / "output"), use_cpu=True, predict_with_generate=True)
+    callbacks = [p2pfl.HuggingFaceCallback(peer.folder)]
+    Seq2SeqTrainer(model, settings, padded, train_dataset=texts, eval_dataset=texts, callbacks=callbacks).train()
+    printed = capsys.readouterr().err
+    assert len(peer.sent) == ROUNDS
+    assert "after round 1 of 3: loss " in printed
+    assert not any(words in printed for words in ("add nothing", "noise alone", "undoes"))
 
 
 def test_the_hooks_of_batch_transfer_and_torchmetrics_get_single_rows(peer):
@@ -280,15 +302,17 @@ def test_the_hooks_of_batch_transfer_and_torchmetrics_get_single_rows(peer):
     assert (module.losses, int(module.accuracy.tp)) == ([], 0)
 
 
-def test_a_callback_that_misses_a_logged_loss_ends_no_round(peer):
-    from lightning.pytorch.callbacks import Callback
+@pytest.mark.parametrize("is_method", [True, False])
+def test_a_callback_that_misses_a_logged_loss_ends_no_round(is_method, peer):
+    from lightning.pytorch.callbacks import Callback, LambdaCallback
 
     class History(Callback):
         def on_train_epoch_end(self, trainer, module):
             self.loss = trainer.callback_metrics["train_loss"]
 
+    callback = History() if is_method else LambdaCallback(on_train_epoch_end=History().on_train_epoch_end)
     with pytest.warns(UserWarning, match="on_train_epoch_end has failed, and training goes on"):
-        lightning(peer.folder, rows(8), callbacks=[History()])
+        lightning(peer.folder, rows(8), callbacks=[callback])
     assert len(peer.sent) == ROUNDS
 
 
@@ -349,6 +373,11 @@ def sets_rate(self, batch):
     return cross_entropy(self.layer(batch["inputs"]), batch["labels"])
 
 
+def weighs_prior(self, batch):
+    prior = self.layer.weight.square().sum() / len(self.trainer.train_dataloader.dataset)
+    return cross_entropy(self.layer(batch["inputs"]), batch["labels"]) + prior
+
+
 def contrasts(self, batch):
     return between_rows(self.layer(batch["inputs"]), batch["labels"])
 
@@ -378,6 +407,7 @@ def contrasts_in_trainer(self, model, inputs, **_):
         (lightning, {"methods": {"automatic_optimization": False}}, "manual optimization"),
         (lightning, {"methods": {"configure_optimizers": lambda self: torch.optim.LBFGS(self.parameters())}}, "LBFGS"),
         (lightning, {"methods": {"training_step": contrasts}}, "a loss between rows"),
+        (lightning, {"methods": {"training_step": weighs_prior}}, "hides the number of rows.*length of the loader"),
         (lightning, {"methods": {"training_step": sets_rate}}, "changes the optimizer's lr"),
         (lightning, {"methods": {"setup": lambda self, stage: self.trainer.estimated_stepping_batches}}, "estimated_"),
         (lightning, {"methods": {"backward": lambda *_: None}}, "own backward"),

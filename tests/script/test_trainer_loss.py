@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy, normalize
-from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, LRScheduler
 from torch.utils.data import (
     ChainDataset,
     DataLoader,
@@ -116,11 +116,20 @@ def test_what_a_row_writes_into_the_trainer_is_undone_but_its_data_is_not_search
     assert (optimizer.param_groups[0]["lr"], schedule.last_epoch) == (0.1, 0)
 
 
-def test_a_validation_leaves_no_trace_in_the_parts_of_a_schedule():
+class AfterWarmUp(LRScheduler):
+    def __init__(self, parts):
+        (self.after,), self.optimizer = parts, parts[0].optimizer
+
+    def step(self):
+        self.after.step()
+
+
+@pytest.mark.parametrize("outer", [ChainedScheduler, AfterWarmUp])
+def test_a_validation_leaves_no_trace_in_the_parts_of_a_schedule(outer):
     model = new_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     inner = CosineAnnealingLR(optimizer, 5)
-    schedule = ChainedScheduler([inner])
+    schedule = outer([inner])
     optimizer.step()
     with without_traces(model, loss_of(model, cross_entropy, [optimizer], [schedule])):
         schedule.step()
@@ -165,6 +174,15 @@ def test_while_schedules_are_built_no_loader_shows_the_number_of_rows():
     with with_lengths_of(stand_in_loader(5, 4, dict), loader.dataset):
         assert (len(loader), len(loader.dataset), len(rows(3))) == (5, 20, 3)
     assert (len(loader), len(loader.dataset)) == (21, 81)
+
+
+def test_only_a_schedule_gets_a_length_of_the_stand_ins_dataset():
+    stand_in = stand_in_loader(5, 4, dict)
+    with with_lengths_of(stand_in, rows()):
+        assert len(stand_in.dataset) == 20
+    assert list(stand_in) == [{}] * len(stand_in) == [{}] * 5
+    with pytest.raises(TypeError, match="hides the number of rows"):
+        len(stand_in.dataset)
 
 
 def test_a_job_without_dp_sgd_is_told_before_joining(tmp_path):

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
+    Dataset,
     IterableDataset,
     RandomSampler,
     SequentialSampler,
@@ -29,6 +30,10 @@ READS_BATCH = (
     "p2pfl: this job has DP-SGD, so only training_step and the hooks of batch transfer get rows; move what this hook "
     "does with its batch there"
 )
+READS_LENGTH = (
+    "p2pfl: this job has DP-SGD, which hides the number of rows, so the trainer's dataset has no length; write a "
+    "constant that does not follow from the rows, or count steps with the length of the loader"
+)
 _IS_IMMUTABLE = 1 << 8
 """`Py_TPFLAGS_IMMUTABLETYPE`, which the types that are written in C have."""
 
@@ -41,6 +46,16 @@ class NoRows:
 
     def __getitem__(self, _: object) -> NoReturn:
         raise InvalidConfig(READS_BATCH)
+
+
+class _Unsized(Dataset[int]):
+    """The stand-in's dataset. Any length would be taken for the number of rows, as in the weight of a KL term."""
+
+    def __getitem__(self, index: int) -> int:
+        return index
+
+    def __len__(self) -> NoReturn:
+        raise TypeError(READS_LENGTH)  # Libraries know this error from streams, and go on without a length.
 
 
 def verify_loader(loader: Any) -> None:
@@ -70,18 +85,20 @@ def has_one_shape(loader: DataLoader[Any]) -> bool:
 
 
 def stand_in_loader(steps: int, batch_size: int, batch: Callable[[], object]) -> DataLoader[Any]:
-    """Return a loader of so many results of `batch`. Its dataset's length divided by `batch_size` is `steps` too."""
-    indices: Any = range(steps * batch_size)
-    return DataLoader(indices, batch_size, collate_fn=lambda _: batch())
+    """Return a loader of so many results of `batch`. Its dataset has a length only within `with_lengths_of`."""
+    sampler = SequentialSampler(range(steps * batch_size))
+    return DataLoader(_Unsized(), batch_size, sampler=sampler, collate_fn=lambda _: batch())
 
 
 @contextmanager
 def with_lengths_of(stand_in: DataLoader[Any], dataset: Any) -> Iterator[None]:
-    """Give every loader the stand-in's length, and `dataset` that of the stand-in's, unless it is a plain list."""
-    steps, rows = len(stand_in), len(stand_in.dataset)  # type: ignore[arg-type]
+    """Give every loader the stand-in's length, and both datasets as many batches, unless `dataset` is a list."""
+    steps = len(stand_in)
+    rows = steps * (stand_in.batch_size or 1)
     kind, own_length = type(dataset), type(dataset).__len__
     with ExitStack() as lengths:
         lengths.enter_context(_with_length(DataLoader, lambda _: steps))
+        lengths.enter_context(_with_length(_Unsized, lambda _: rows))
         if not kind.__flags__ & _IS_IMMUTABLE:
             lengths.enter_context(_with_length(kind, lambda each: rows if each is dataset else own_length(each)))
         yield
