@@ -203,7 +203,7 @@ def _hook_into(loop: Callable[..., Any]) -> Callable[..., Any]:
     return hooked
 
 
-Trainer._inner_training_loop = _hook_into(Trainer._inner_training_loop)  # type: ignore[method-assign]
+Trainer._inner_training_loop = _hook_into(Trainer._inner_training_loop)
 
 
 def _tokenizer_of(trainer: Any) -> Any:

@@ -5,7 +5,6 @@ loader, and its backward pass only sets the noisy gradients, for which `training
 """
 
 import gc
-import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -19,6 +18,7 @@ from torch import Tensor
 from torch.optim import LBFGS
 from torch.utils.data import DataLoader, Dataset
 
+from p2pfl.core.annotations import signature_of
 from p2pfl.core.errors import P2pflError
 from p2pfl.learning.loading.task_errors import reason_of
 from p2pfl.script.callbacks.private_job import PrivateJob
@@ -172,7 +172,7 @@ class PrivateFit:
         trainer, module = self._trainer, self._module
         if not module.automatic_optimization:
             raise refusal("manual optimization", "let training_step return the loss, with automatic_optimization=True")
-        if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+        if "dataloader_iter" in signature_of(module.training_step).parameters:
             raise refusal("a training_step that takes dataloader_iter", "let it take a batch")
         if trainer.train_dataloader is not None:  # The module has got a length that shows the number of rows.
             raise refusal("estimated_stepping_batches before configure_optimizers", "read it only in that method")
