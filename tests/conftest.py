@@ -56,6 +56,17 @@ def pytest_collection():
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol():
+    """Freeze a library that a test has imported. Each later `join` would else search it for the script's optimizers."""
+    modules = len(sys.modules)
+    try:
+        return (yield)
+    finally:
+        if len(sys.modules) > modules + 50:
+            gc.freeze()
+
+
 def pytest_runtest_teardown():
     """Drop the checks that wait for the end of a script's process."""
     if module := sys.modules.get("p2pfl.script.mistakes.end_check"):

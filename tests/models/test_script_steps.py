@@ -1,5 +1,7 @@
 """What a script's peer sends, takes back and stores."""
 
+import tempfile
+from pathlib import Path
 from unittest.mock import Mock
 
 import numpy as np
@@ -46,6 +48,7 @@ def joined(home, script=None, constants=CONSTANTS):
 
     link = Mock(hello=Hello(None, False, {}, constants=constants), ask=Mock(side_effect=ask))
     link.__class__ = ScriptLink
+    link.state_folder = Path(tempfile.mkdtemp(dir=home.charter_path.parent), "state")
     task = JoinedScript(open_federation(home.charter_path).task.task)
     task.accept_hello(link.hello, link)
     return task, link

@@ -235,7 +235,7 @@ def test_it_learns_and_gives_the_hashes_of_same(peer, monkeypatch):
 
 def test_a_dataset_with_persons_needs_their_ids(member):
     peer = member(2)
-    with pytest.raises(InvalidConfig, match=r"give federation\.private persons="):
+    with pytest.raises(InvalidConfig, match=r"give federation\.private or the callback persons="):
         peer.script()
     federation = peer.script(persons=list("abcd") * 10)
     assert peer.run.peer.data.count() == 4

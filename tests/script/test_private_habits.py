@@ -107,7 +107,7 @@ def test_evaluate_leaves_nothing_of_its_rows_in_the_loss(peer):
 
     levels = [1]
     with pytest.warns(UserWarning, match="evaluate= changes levels"):
-        peer.script(loss=loss, evaluate=lambda _: levels.append(9) or {})
+        peer.script(loss=loss, evaluate=lambda _: levels.append(9) or {"loss": 1.0})
     assert levels == [1]
 
 

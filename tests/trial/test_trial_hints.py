@@ -71,7 +71,7 @@ def test_a_trial_in_which_a_site_clearly_loses_suggests_no_proposal(tmp_path, ca
     gain = gain_of({"accuracy": 0.9, "examples": 500}, {"accuracy": federated, "examples": 500}, {"accuracy": "max"})
     result = Result({"federated": {5: {}}}, 1.0, {}, (), gains={"north": gain})
     run._show(None, result, tmp_path, TrialSettings("train.py", {"training": {"rounds": 5}}))
-    last = capsys.readouterr().out.splitlines()[-1]
+    (last,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("next"))
     assert ("p2pfl propose" in last, "clearly better at north" in last) == (proposes, not proposes)
 
 

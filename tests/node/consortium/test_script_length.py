@@ -25,7 +25,7 @@ def run(form, steps, rounds):
     """Return whether a script finishes a job, and the length that it has noted."""
     model = torch.nn.Linear(1, 1)
     peer, notes, loader = StandIn(model, rounds), [], [0] * 6
-    peer.store_note = notes.append
+    peer.store_note = lambda note: isinstance(note, Length) and notes.append(note)
     with peer.as_peer(local_steps=1), suppress(InvalidConfig):
         if form == "trainer":
             TrainerRounds("bank", model, [], steps, {}).close(None)
@@ -53,7 +53,7 @@ def test_a_length_knows_which_rounds_the_script_accepts(form):
 def test_the_advice_does_not_show_the_steps(has_trainer, window):
     notes = []
     terms = {"training.rounds": 500, "training.window": window, "terms.charter.is_private_script": False}
-    session = Mock(store_note=notes.append, **terms, **{"plan.has_trainer": has_trainer})
+    session = Mock(store_note=notes.append, **terms, **{"plan.has_trainer": has_trainer, "plan.is_private": False})
     with pytest.raises(InvalidConfig, match="--rounds 100"):
         Steps(session, Mock(), 137)
     assert notes[-1].rounds_near(500) == 100

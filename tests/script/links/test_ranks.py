@@ -21,7 +21,7 @@ from p2pfl.node.jobs.training.script.messages import (
     Hello,
     TrainAnswer,
 )
-from p2pfl.script import session
+from p2pfl.script import job_end, session
 from p2pfl.script.links.ranks import heartbeat, link, meeting
 from p2pfl.script.model.shards import whole
 from tests.script.stand_in import Crash, StandIn, in_threads, run_ranks, verify_success
@@ -119,14 +119,15 @@ def test_folders_of_one_name_can_be_those_of_different_members(tmp_path, other, 
 @pytest.mark.parametrize("has_launcher", [False, True])
 def test_further_ranks_fail_for_the_result_only_if_the_first_raises(monkeypatch, has_launcher):
     rejected = []
-    monkeypatch.setattr(session, "reject_result", rejected.append)
-    monkeypatch.setattr(session, "has_launcher", lambda: has_launcher)
+    monkeypatch.setattr(job_end, "reject_result", rejected.append)
+    monkeypatch.setattr(session.Session, "plan", SimpleNamespace(has_trainer=False))
+    monkeypatch.setattr(job_end, "has_launcher", lambda: has_launcher)
 
     def rank_of(group):
         own = object.__new__(session.Session)
-        own._ranks, own.is_first_rank, own._has_trainer = link.RanksLink(group, None), not group.rank, False
+        own._ranks, own.is_first_rank = link.RanksLink(group, None), not group.rank
         own.terms = SimpleNamespace(charter=SimpleNamespace(series=None, privacy=None))
-        own._reject_result(group.rank)
+        job_end.JobEnd(own, None, None)._reject(group.rank)
 
     assert in_threads(2, rank_of) == [None, None]
     assert rejected == ([0] if has_launcher else [0, 1])
