@@ -56,6 +56,11 @@ class Outcome:
         assert ended.code == 0, ended.error
         return path
 
+    def lacks_best(self, name):
+        options = ("--averaged-statistics",) if "own-statistics" in self.row else ()
+        ended = self.job.p2pfl("export", name, self.job.folders[name] / "best.safetensors", "--best", *options)
+        return "no round has improved on the untrained model" in ended.error
+
     def files(self, name):
         return {path.name: _model_in(path) for path in self.job.folders[name].glob("*.pt")}
 
@@ -173,6 +178,8 @@ def best_is_global(outcome):
     # With `monitor`, a death before a graph's join leaves no evaluation.
     has_best = "last" in outcome.row or "death" not in outcome.row or outcome.row.is_one_group
     for name in outcome.names:
+        if "patience" in outcome.row and outcome.lacks_best(name):
+            continue  # That row's made-up metric can be best for the untrained model.
         if has_best and not outcome.is_global(outcome.export(name, "--best")):
             yield f"export --best of {name} is no global model"
     for name in outcome.careful:

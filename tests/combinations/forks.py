@@ -26,7 +26,7 @@ import marshal, os, signal, socket, sys
 server = socket.socket(socket.AF_UNIX)
 server.connect({address!r})
 socket.send_fds(server, [b"."], [0, 1, 2])
-request = marshal.dumps((sys.argv[1:], os.getcwd(), dict(os.environ)))
+request = marshal.dumps((sys.argv[1:], os.getcwd(), dict(os.environ), os.getpid()))
 server.sendall(len(request).to_bytes(4) + request)
 signal.signal(signal.SIGTERM, lambda number, _: server.send(bytes([number])))
 sys.exit((server.recv(1) or [1])[0])
@@ -81,11 +81,13 @@ def _serve(address):
 
 def _run(request, streams):
     """Run the caller's module as Python would, and return the exit code."""
-    arguments, folder, environment = marshal.loads(request)  # noqa: S302 - from this file's own program
+    arguments, folder, environment, caller = marshal.loads(request)  # noqa: S302 - from this file's own program
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
     os.chdir(folder)
+    # A sent script ends with the process that has started it, which here is its caller's parent.
+    os.getppid = lambda: int(Path(f"/proc/{caller}/stat").read_text().rpartition(")")[2].split()[1])
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = arguments[arguments.index("-m") + 1 :]

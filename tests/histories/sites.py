@@ -30,6 +30,8 @@ def production(name, file=RESULT_FILE):
 
 class Sites(Living):
     members = MEMBERS
+    deployed_file = "model.pt"
+    """The hook fails if a script has saved under another name."""
 
     def __init__(self, python, p2pfl):
         self._python, self._p2pfl = python, p2pfl
@@ -53,7 +55,7 @@ class Sites(Living):
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind(("127.0.0.1", 0))
         address = (f"/ip4/127.0.0.1/tcp/{held.getsockname()[1]}",)
-        notices = {"command": tuple(hook_command(production(name).parent))}
+        notices = {"command": tuple(hook_command(production(name).parent, needs=self.deployed_file))}
         return {"listen": address, "announce": address, "stop_seconds": 2.0, "notices": notices}
 
     def spawn(self, log, *words):

@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from p2pfl import save_model
 from p2pfl.node.consortium.followed_commands import is_followed
+from p2pfl.script.launch.result_file import RESULT_FILE
 from tests.histories import monthly, rare_outcome
 from tests.histories.fixtures import MARKS, python  # noqa: F401
 from tests.histories.sites import Sites, production
@@ -40,6 +41,7 @@ def deployed(name):
 class Members(Sites):
     members = tuple(TRAINING_ROWS)
     script = monthly.__file__
+    deployed_file = RESULT_FILE
 
     def _settings(self, name):
         """Also keep each notification, once the hook has succeeded."""
