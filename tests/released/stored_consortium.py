@@ -16,6 +16,7 @@ from pathlib import Path
 import safetensors.numpy
 
 from p2pfl import Consortium
+from p2pfl.node.disk.totals_file import totals_content
 from tests.released.answers import output
 
 PREDICTING = ("regression", "trees", "scorecard", "training", "noisy-regression", "noisy-training")
@@ -41,15 +42,24 @@ def scores(job, table="new.csv", *options):
 
 
 def exported(job, member="bank-b", *options):
-    """Return the name and the L1 norm of each exported tensor, and of the totals that are exported beside them."""
+    """Return the name and the L1 norm of each exported tensor."""
     output("export", member, f"{job}.safetensors", "--job", job_ids()[job], *options)
-    files = sorted(Path().glob(f"{job}*.safetensors")) if job == "shared-metrics" else [f"{job}.safetensors"]
-    tensors = [each for file in files for each in sorted(safetensors.numpy.load_file(file).items())]
+    tensors = sorted(safetensors.numpy.load_file(f"{job}.safetensors").items())
     return [[name, float(abs(tensor).sum())] for name, tensor in tensors]
 
 
 def norms(job, member):
     return [norm for _, norm in exported(job, member)]
+
+
+def norms_with_totals(job, member):
+    """Add the norms of the stored totals. An export has these too, with the shift of `p2pfl.fit` taken out."""
+    of_model = norms(job, member)
+    handle = Consortium(member).job(job_ids()[job])
+    terms, run = handle.terms(), Path(member, "jobs", handle.id, "run")
+    stored = safetensors.numpy.load(totals_content(terms.charter, terms.files, run))
+    assert safetensors.numpy.load_file(f"{job}.totals.safetensors").keys() == stored.keys()
+    return of_model + [float(abs(total).sum()) for _, total in sorted(stored.items())]
 
 
 def answers_without_peers(recorded):
@@ -92,7 +102,7 @@ def answers_without_peers(recorded):
         "spent": spent,
         "personalized": partial(scores, "training", "new.csv", "--finetuned"),
         "the script's model": partial(norms, "script", "bank-b"),
-        "the best model and its totals": partial(norms, "shared-metrics", "bank-c"),
+        "the best model and its totals": partial(norms_with_totals, "shared-metrics", "bank-c"),
         "keys of the summary": summary_keys,
         "the ring's model": partial(norms, "own-algorithm", "bank-c"),
         "the series": series,
